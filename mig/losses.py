@@ -10,16 +10,22 @@ from collections import deque
 
 log = logging.getLogger(__name__)
 
+RUN_AGAIN = "check its results, or run it again at home (mosrun -h)"
+"""The remedy for a loss that nothing can repair."""
+
 _pending: deque[str] = deque(maxlen=100)
 
 
 def report(*messages: str) -> None:
-    """Log the messages and keep them for :func:`take`. Callable from any thread."""
+    """Log the messages and keep them for :func:`take`. Callable from any thread.
+
+    Each says what was lost, and in what state that has left the process.
+    """
     for message in messages:
         log.error("%s", message)
         _pending.append(message)
 
 
-def take() -> list[str]:
-    """Return and forget the reported messages."""
-    return [_pending.popleft() for _ in range(len(_pending))]
+def take(node: str = "this node") -> list[str]:
+    """Return and forget the reported messages, each with the name of this ``node`` and the remedy."""
+    return [f"on {node}, {_pending.popleft()}; {RUN_AGAIN}" for _ in range(len(_pending))]

@@ -128,7 +128,7 @@ class Agent:
         g.watchers.close()
         await short_writes.wait_for_background()
         if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
-            job_stderr.warn(g.pid, g.name, losses.take())
+            job_stderr.warn(g.pid, g.name, losses.take(g.node.name))
 
     # -- instructions of the life cycle ----------------------------------------------------------------------------------------
 
@@ -180,8 +180,6 @@ class Agent:
                 self.supervisor.configure(wanted)
                 await self.checkpoints.yield_to_move()
                 await self.moves.move(wanted, reply)
-                for text in losses.take() if g.life.epoch else ():
-                    self._notify(home.Notice(kind="error", text=text, unreliable=True))
             case orders.Save() as save:
                 await self.supervisor.save_now(save, reply)
             case orders.Revive() as revive:

@@ -294,7 +294,7 @@ class DestinationKeeper(KeeperBase):
         word = await wire.arecv(self.conn)
         if word.get("op") == Fill.op:
             word = await self._fill()
-        self._expect(word, Go)
+        go = self._expect(word, Go)
         await reach(Fault.BEFORE_RUNNING)
         if self.request.leased:
             await self._lease.begin(self.agent)
@@ -302,7 +302,7 @@ class DestinationKeeper(KeeperBase):
         self.journal.write(RUNNING)  # accepted: the move can no longer be aborted
         self.network.go()  # before home is notified and sends its queued packets
         cell.dismiss()
-        await self.tell_agent(home.Accepted())  # before the guest can have side effects
+        await self.tell_agent(home.Accepted(unconfirmed=go.unconfirmed))  # before the guest can have side effects
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())

@@ -15,7 +15,7 @@ import random
 from collections.abc import Awaitable, Iterable
 from typing import Any, Protocol, TypeVar
 
-from mig import logs, losses, timeouts
+from mig import logs, timeouts
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
 from mig.cell.prepared_cell import PreparedCell
@@ -41,7 +41,7 @@ from mig.messages import home
 from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
-from mig.migration import home_locks, robust_locks
+from mig.migration import home_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -234,6 +234,7 @@ class HostSource(SourceBase):
         """Return the paths that the restored copy resolved to other files than the guest had open. Empty if home does not reply in time."""
         self._overdue = answer = asyncio.ensure_future(self.keeper.ask_agent(home.AskReplaced(), home.Replaced))
         if not (await asyncio.wait([answer], timeout=timeouts.NAMES()))[0]:
+            self.unconfirmed = sorted(self.misnamed)
             return set()
         self._overdue = None
         return set(answer.result().names)
@@ -242,10 +243,9 @@ class HostSource(SourceBase):
         """After the commit, report what :meth:`_replaced` could not wait for."""
         try:
             if names := set((await answer).names) - self.misnamed:
-                losses.report(f"{min(names)} was replaced at home in the middle of a move, and it may have the new file open")
+                await self.keeper.tell_agent(replaced_files.replaced(names, self.dest.node.name))
         except (MigError, OSError, EOFError) as e:
-            why = f"home did not confirm that none of its open files was replaced during a move ({describe(e)})"
-            await self.keeper.tell_agent(home.Notice(kind="error", text=why, prints=True))
+            await self.keeper.tell_agent(replaced_files.unconfirmed(describe(e), self.dest.node.name))
 
     async def undo(self, step: Step) -> None:
         """Undo one step."""

@@ -248,7 +248,7 @@ class Keeper(DestinationKeeper):
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
         notices = []
-        self.doubts += losses.take()
+        self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:

@@ -176,6 +176,9 @@ class Settings:
                     caught[-1][1].stop()
         except OSError as e:
             log.warning("not all settings can be made: %s", e)
+            for s in self.came or []:
+                if s.rings and all(s is not other for other, _ in caught):
+                    _report_lost_ring(s, e)
         finally:
             thaw()
         for s, t in caught:
@@ -183,7 +186,7 @@ class Settings:
                 if s.rings and t.tid in leaders:
                     io_uring.make(t, io_uring.unpacked(s.rings))  # before a thread runs that may use them
             except OSError as e:
-                losses.report(f"process {s.tid} lost its io_uring in a move ({e.strerror or e})")
+                _report_lost_ring(s, e)
         for s, t in caught:
             try:
                 _inject(t, s)
@@ -223,6 +226,10 @@ def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
                 if area.start in starts:
                     area.flags &= ~MAP_LOCKED
             images.write_entries(path, magic, [mm])
+
+
+def _report_lost_ring(s: Setting, e: OSError) -> None:
+    losses.report(f"process {s.tid} lost its io_uring in a move ({e.strerror or e}), and runs on without it")
 
 
 def _pairs(flat: list[int]) -> Iterator[tuple[int, int]]:

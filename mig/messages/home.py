@@ -65,6 +65,9 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
 class Accepted(Message, op="accepted", by="the keeper"):
     """The keeper has received ``go``, and the guest is about to run on its node."""
 
+    unconfirmed: list[str] | None = None
+    """As in ``go``."""
+
 
 @record(frozen=True, kw_only=True)
 class Running(Message, op="running", by="the keeper"):

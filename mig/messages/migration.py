@@ -328,6 +328,9 @@ class Running(Message, op="running", by="the destination"):
 class Go(Message, op="go", by="the source", answered=(Running,)):
     """The move is committed: let the copy run.  If no answer comes the source asks the destination's omdiscd (``ask``) until it knows."""
 
+    unconfirmed: list[str] | None = None
+    """Present if home has not answered ``replaced`` in time: the open files that had been replaced before the move."""
+
 
 @record(frozen=True, kw_only=True)
 class Known(Message, op="known", by="the source"):

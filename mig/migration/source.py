@@ -117,6 +117,8 @@ class SourceBase:
         """The tree's io_uring descriptors, by PID."""
         self.names: list[str] = []
         """The paths of the tree's Unix sockets, which the restore unlinks and binds again."""
+        self.unconfirmed: list[str] | None = None
+        """See :class:`mig.messages.migration.Go`."""
         self._copy_accepted = False
         self.bytes = 0
         self.rounds = 0
@@ -529,7 +531,7 @@ class SourceBase:
 
     async def send_go(self) -> None:
         """Send GO and wait for the destination's RUNNING."""
-        self.cpu_there = (await self.dest.go()).cpu_ms / 1000
+        self.cpu_there = (await self.dest.go(self.unconfirmed)).cpu_ms / 1000
 
     async def ask_destination(self) -> str:
         """Ask the destination's node for the outcome of this move."""

@@ -57,7 +57,8 @@ def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
         except OSError as e:  # the rollback has to continue
-            losses.report(f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})")
+            what = f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})"
+            losses.report(f"{what}, and runs on without them")
 
 
 def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:

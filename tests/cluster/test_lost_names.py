@@ -97,16 +97,19 @@ def test_a_log_that_home_rotates_in_the_middle_of_a_move(lab: Any) -> None:
 
 
 @pytest.mark.thorough
-def test_a_rotation_that_home_reports_only_after_the_commit_is_an_error(lab: Any) -> None:
+@pytest.mark.parametrize("source", ["reports", "is stopped", "is killed"])
+def test_a_rotation_that_home_reports_only_after_the_commit_is_an_error(lab: Any, source: str) -> None:
+    """The guest exits before the keeper that it has left can pass on home's report."""
     with servant(lab, 1000) as s, ThreadPoolExecutor() as pool:
         s.do(LOG)
         log = s.ask("log")
         s.move("n2")
         (server,) = (h.pid for h in helpers(lab) if (h.kind, h.guest) == ("mig.agent.fileserver", s.pid))
+        (keeper,) = (h.pid for h in helpers(lab) if (h.kind, h.node) == ("mig.cell.keeper", "n2"))
         faults = Faults(lab)
-        for node, point in ("n3", "before_restore"), ("n3", "at_barrier"), ("n2", "after_commit"):
+        for node, point in ("n3", "before_restore"), ("n3", "at_barrier"), ("n3", "before_running"):
             faults.set(node, point, "hang")
-        move = pool.submit(lab.run, "n1", ["migrate", str(s.pid), "n3"])
+        move = pool.submit(lab.run, "n1", ["migrate", "--mode", "full", str(s.pid), "n3"])
         faults.wait("n3", "before_restore")
         lab.run("n1", f"mv {log} {log}.1 && touch {log}", 1000, check=True)
         faults.clear("n3", "before_restore")
@@ -114,12 +117,22 @@ def test_a_rotation_that_home_reports_only_after_the_commit_is_an_error(lab: Any
         os.kill(server, signal.SIGSTOP)
         try:
             faults.clear("n3", "at_barrier")
-            faults.wait("n2", "after_commit")
+            faults.wait("n3", "before_running")
+            if source != "reports":
+                os.kill(keeper, signal.SIGSTOP if source == "is stopped" else signal.SIGKILL)
         finally:
             os.kill(server, signal.SIGCONT)
-        faults.clear("n2", "after_commit")
+        try:
+            faults.clear("n3", "before_running")
+            status, words = s.end(), s.last_words()
+        finally:
+            if source == "is stopped":
+                os.kill(keeper, signal.SIGCONT)
         assert move.result().returncode == 0
-        assert s.end() == 74 and f"{log} was replaced at home in the middle of a move" in s.last_words()
+        if source == "is killed" and status == 0:  # its mount, by which home knows the old file, may be gone
+            assert "home could not confirm that none of its open files was replaced" in words
+        else:
+            assert status == 74 and f"{log} was replaced at home in the middle of a move" in words
 
 
 MEANWHILE = {

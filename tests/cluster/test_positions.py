@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -14,7 +15,7 @@ from tests.support.lab.helpers import Servant, file_text, migrate, servant
 CHILD = """
 import subprocess, sys
 code = "import os, sys\\nfor line in sys.stdin:\\n try: print(repr(eval(line)))\\n except OSError as e: print(e.errno)"
-child = subprocess.Popen([sys.executable, "-Su", "-c", code], stdin=-1, stdout=-1, text=True, pass_fds=[fd])
+child = subprocess.Popen([sys.executable, "-Su", "-c", code], stdin=-1, stdout=-1, stderr=subprocess.DEVNULL, text=True, pass_fds=[fd])
 def tell(expression):
     print(expression.replace("FD", str(fd)), file=child.stdin, flush=True)
 def hear():
@@ -124,3 +125,13 @@ def test_input_that_cannot_be_given_back_is_an_error(lab: Any) -> None:
         p.there("os.read(FD, 100), os.lseek(FD, -90, os.SEEK_CUR)")
         p.here("os.read(FD, 10)")
         assert p.there("os.read(FD, 10)") == errno.EIO
+
+
+def test_a_last_seek_that_cannot_be_repeated_at_home_is_a_loss(lab: Any) -> None:
+    with pair(lab, "os.O_RDONLY", "x" * 1000) as (p, path):
+        p.move("n2")
+        p.there("os.read(FD, 100), os.lseek(FD, -90, os.SEEK_CUR)")
+        p.here("os.read(FD, 10)")
+        assert p.parent.ask("child.stdin.close() or child.wait()") == os.EX_IOERR
+        (event,) = lab.events("n1", kind="error", pid=p.pid)
+        assert event["error"].startswith(f"on n2, its last offset in {path} did not reach home") and "mosrun -h" in event["error"]

@@ -10,7 +10,7 @@ import socket
 import time
 from functools import partial
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.agent import cgroups
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
@@ -33,11 +33,12 @@ from mig.criu.log import CriuKilled
 from mig.deputy.convert import Deputy
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.kernel import libc, pidfd, procfs, reserve
-from mig.messages import home, orders, split
+from mig.messages import file_server, home, orders, split
 from mig.messages.children import ChildSignal
+from mig.migration import replaced_files
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
-from mig.migration.runner import Runner, as_error
+from mig.migration.runner import Runner, as_error, describe
 from mig.migration.source import Changed
 from mig.model import MoveResult, NodeInfo
 from mig.os_errors import failure
@@ -93,6 +94,8 @@ class MoveCoordinator:
             log.exception("the move failed")
             error = failure(f"{g.node.name} could not move {g.name}", e, "mosps shows where it is")
         finally:
+            for loss in losses.take(g.node.name) if g.life.epoch else ():  # before the end of the move lets the guest's exit be reported
+                self._resources.conflicts.notify(home.Notice(kind="error", text=loss, unreliable=True))
             g.post(MoveAdvanced(Move.NONE))
         result |= {"pid": g.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
         if was_stored:
@@ -240,6 +243,8 @@ class MoveCoordinator:
         if not answer.ok:
             self._keepers.listener.drop(epoch)
             self._resources.network.drop(epoch)
+        elif hop.unconfirmed is not None and answer.result is None:
+            await self._report_replaced(hop.unconfirmed, order)
         await self._resources.settle_names(back=not answer.ok, done=True)
         if not answer.ok:
             raise MigError.from_wire(answer.error)
@@ -247,6 +252,19 @@ class MoveCoordinator:
         g.update(nmigs=g.row.nmigs + 1)
         self._set_host(to, order.boots)
         return answer.result or {}
+
+    async def _report_replaced(self, known: list[str], order: MoveOrder) -> None:
+        """Report the open files, other than ``known``, that were replaced during a move whose source can no longer do that.
+
+        The guest's exit waits for the end of the move, and so for this.
+        """
+        why = f"{order.here} stopped responding"  # no name proves nothing: the old file is known only while the source has its mount
+        try:
+            names = set((await self._resources.files.ask(file_server.AskReplaced(), file_server.Misnamed)).misnamed) - set(known)
+        except (MigError, OSError, EOFError) as e:
+            names, why = set(), describe(e)
+        notice = replaced_files.replaced(names, order.to.name) if names else replaced_files.unconfirmed(why, order.to.name)
+        self._resources.conflicts.notify(notice)
 
     async def _await_arrival(self, epoch: int, where: str) -> None:
         """Wait for the new keeper's own report, which says what it proxies.  Raises :class:`MigError` if that keeper dies first."""
@@ -290,7 +308,9 @@ class MoveCoordinator:
                 self.on_doubt(error)
             case home.Moved() if hop is not None:
                 hop.answer(m)
-            case home.Accepted() if k.epoch > self._guest.life.epoch:
+            case home.Accepted(unconfirmed=unconfirmed) if k.epoch > self._guest.life.epoch:
+                if self._hop is not None:
+                    self._hop.unconfirmed = unconfirmed
                 self._resources.network.goes_on(k.epoch)
                 if self._guest.life.epoch:
                     self._keepers.send(home.Elsewhere())

@@ -21,6 +21,8 @@ class HopWatch:
 
     def __init__(self, source: KeeperLink, order: MoveOrder) -> None:
         self.source, self._order = source, order
+        self.unconfirmed: list[str] | None = None
+        """See :class:`mig.messages.migration.Go`."""
         self._answer: asyncio.Future[home.Moved] = asyncio.get_running_loop().create_future()
 
     @property

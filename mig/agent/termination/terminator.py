@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 
-from mig import job_stderr, timeouts
+from mig import job_stderr, losses, timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
@@ -53,7 +53,7 @@ class Terminator:
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
         with g.reporting_errors():
             self._children.check_pids()
-        for loss in self._resources.losses():
+        for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
         reported = self._report.status(status)
         with g.reporting_errors():

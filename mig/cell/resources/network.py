@@ -141,7 +141,7 @@ class CellNetwork:
         try:
             oversized.deliver(self._device, packet)
         except OSError as e:
-            losses.report(f"a large datagram could not be delivered to it ({e.strerror or e})")
+            losses.report(f"a large datagram could not be delivered to it ({e.strerror or e}), and it runs on without that datagram")
 
     def deafen(self, on: bool) -> None:
         """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.CellRules.deafen`."""

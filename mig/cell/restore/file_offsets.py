@@ -73,6 +73,7 @@ class SharedOffsets:
         here = {procfs.inner(p): p for p in pids} if shared else {}
         self._fds: dict[int, int] = {}
         self._real, self._bound = set(marks), bind
+        self._names = {i: m.name for i, m in marks.items()}
         self._appending = {i for i, m in marks.items() if m.flags & os.O_APPEND}  # passed into a sandbox; the offset does not matter
         self._given = any(m.name == GIVEN for m in marks.values())
         self._numbers: tuple[int, ...] = ()
@@ -198,7 +199,8 @@ class SharedOffsets:
                 try:
                     self._settle(i)
                 except OSError as e:
-                    losses.report(f"programs at home did not get its last offset in a file that they share with it ({e.strerror or e})")
+                    what = f"its last offset in {self._names.get(i, 'a file')} did not reach home"
+                    losses.report(f"{what} ({e.strerror or e}), so the programs there that share it continue from an earlier one")
             return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
 
     def _take_out(self) -> None:
