@@ -28,6 +28,7 @@ from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources import databases, local_calls
 from mig.cell.resources.network import CellNetwork
+from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.cell.resources.watches import WatchMonitor
@@ -81,6 +82,7 @@ class DestinationKeeper(KeeperBase):
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.directory_locks: Counter | None = None
         self.watches: WatchMonitor | None = None
+        self.offset_queries: OffsetQueries | None = None
         self.stale_offsets = local_calls.StaleOffsets()
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
@@ -284,11 +286,11 @@ class DestinationKeeper(KeeperBase):
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
-        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
-        self.positions.count_seeks(marks, cell.guest_cgroup.path)
+        await counting
+        bind = self.mode == "remote"
+        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.offset_queries)
         if self._served >= 0 and self.agreed.root_allowed:
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
-        await counting
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         word = await wire.arecv(self.conn)
@@ -321,7 +323,9 @@ class DestinationKeeper(KeeperBase):
     def _trace_local_calls(self) -> None:
         if self.mode == "remote":
             self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
-            self.watches = WatchMonitor(self.prepared.cell.guest_cgroup.path, self.prepared.root, self.prepared.device, self.tell_agent)
+            cgroup = self.prepared.cell.guest_cgroup.path
+            self.watches = WatchMonitor(cgroup, self.prepared.root, self.prepared.device, self.tell_agent)
+            self.offset_queries = OffsetQueries(cgroup, self.facts.shared_files) if self.facts.shared_files else None
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
@@ -454,11 +458,9 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        if self.directory_locks is not None:
-            self.directory_locks.close()
-        if self.watches is not None:
-            self.watches.close()
-        self.stale_offsets.close()
+        for tracer in (self.directory_locks, self.watches, self.offset_queries, self.stale_offsets):
+            if tracer is not None:
+                tracer.close()
         self.memory.close()
         self.shared.close()
         self._home_cgroups.sentinel.close()

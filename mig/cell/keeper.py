@@ -241,6 +241,8 @@ class Keeper(DestinationKeeper):
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()
+            if self.offset_queries is not None:
+                await asyncio.to_thread(self.offset_queries.poll)
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
             await asyncio.sleep(1)
@@ -404,7 +406,7 @@ class Keeper(DestinationKeeper):
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
             case home.Caller() as caller:
-                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets))
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets, self.offset_queries))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):

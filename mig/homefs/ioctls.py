@@ -65,7 +65,8 @@ def settle(fd: int) -> tuple[int, bool, bool]:
 
 def describe_missed_seek(path: str) -> str:
     """Return the warning for a guest that calls lseek(2) on a file whose shared position has diverged."""
-    return f"it has set or asked for its position in {path}, which other processes move too, and may have used another offset than at home"
+    what = f"it has set or asked for its position in {path}, which other processes move too, and may have used another offset than at home"
+    return f"{what}; give it a file of its own, or run it at home (mosrun -h)"
 
 
 def _call(fd: int, command: int, first: int, second: int) -> tuple[int, int]:

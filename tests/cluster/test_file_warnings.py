@@ -30,10 +30,18 @@ def test_a_short_lock_on_a_directory_is_reported(lab: Any, cwd: str) -> None:
     assert (file.returncode, file.stderr) == (0, "")
 
 
-@pytest.mark.parametrize(("whence", "warned"), [("SEEK_SET", True), ("SEEK_CUR", False)])
-def test_a_seek_to_its_own_offset_in_a_shared_position_is_reported(lab: Any, cwd: str, whence: str, warned: bool) -> None:
+@pytest.mark.parametrize(
+    ("then", "warned"),
+    [
+        ("os.lseek(0, 0, os.SEEK_SET); os.read(0, 9)", True),
+        ("os.lseek(0, 0, os.SEEK_CUR)", True),
+        ("os.system('wc -c > /dev/null')", True),
+        ("os.system('python3 -Sc 0; perl -e 0'); os.read(0, 9)", False),
+    ],
+)
+def test_a_stale_offset_of_a_shared_input_file_is_reported(lab: Any, cwd: str, then: str, warned: bool) -> None:
     wait = "while not os.path.exists('read'): time.sleep(0.02)"
-    job = f"import os, time\nos.mknod('there')\n{wait}\nos.lseek(0, 0, os.{whence}); os.read(0, 9)"
+    job = f"import os, time\nos.mknod('there')\n{wait}\n{then}"
     other = "until [ -e there ]; do sleep 0.02; done; cat; touch read; wait $!"
     r = lab.run("n1", f'echo data > in; {{ mosrun -q -N n2 python3 -Sc "{job}" <&0 & {other}; }} < in', 1000, cwd=cwd)
     assert (r.returncode, r.stdout) == (0, "data\n")
@@ -51,6 +59,29 @@ def test_a_stale_offset_of_a_shared_output_file_is_reported(lab: Any, cwd: str, 
     r = lab.run("n1", f'{{ mosrun -q -N n2 python3 -Sc "{job}" & {other}; }} > out; cat out', 1000, cwd=cwd)
     assert (r.returncode, r.stdout) == (0, "one two three")
     assert (f"its position in {cwd}/out" in r.stderr) == warned, r.stderr
+
+
+@pytest.mark.parametrize(
+    ("then", "warned"),
+    [
+        ("os.lseek(1, 0, os.SEEK_CUR)", True),
+        ("os.lseek(1, 0, os.SEEK_SET); os.write(1, b'!')", True),
+        ("os.fork() and os.wait() or os._exit(os.lseek(1, 0, os.SEEK_CUR) & os.write(1, b'!'))", True),
+        ("os.system('python3 -Sc 0; perl -e print+1')", False),
+        ("os.system('perl -e sysseek+STDOUT,0,1 > other'); os.write(1, b'!')", False),
+    ],
+)
+def test_a_stale_offset_before_the_first_write_is_reported(lab: Any, cwd: str, then: str, warned: bool) -> None:
+    job = f"import os, time\nos.mknod('there')\nwhile not os.path.exists('written'): time.sleep(0.02)\n{then}"
+    other = "until [ -e there ]; do sleep 0.02; done; printf home; touch written; wait $!"
+    r = lab.run("n1", f'{{ mosrun -q -N n2 python3 -Sc "{job}" & {other}; }} > out', 1000, cwd=cwd, check=True)
+    assert (f"its position in {cwd}/out" in r.stderr) == warned, r.stderr
+
+
+def test_an_offset_that_nobody_else_moves_meanwhile_is_not_reported(lab: Any, cwd: str) -> None:
+    job = "import os; os.write(1, b'%d ' % os.lseek(1, 0, os.SEEK_CUR)); os.write(1, b'%d ' % os.lseek(1, 0, os.SEEK_CUR))"
+    r = lab.run("n1", f'{{ printf "0 "; mosrun -q -N n2 python3 -Sc "{job}"; printf 6; }} > out; cat out', 1000, cwd=cwd, check=True)
+    assert (r.stdout, r.stderr) == ("0 2 4 6", "")
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
 from mig.cell.resources.local_calls import StaleOffsets
+from mig.cell.resources.offset_queries import OffsetQueries
 from mig.homefs.callers import (
     AT_OFFSET,
     AT_POSITION,
@@ -36,13 +37,15 @@ _MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
 
 
-async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets) -> None:
+async def answer(
+    guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets, queries: OffsetQueries | None
+) -> None:
     """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's."""
     on = False
     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
         if m.what == LOCKED_DIRECTORY:
             on = await asyncio.to_thread(_has_locked_directory, guest.pids())
-        elif int(procfs.status(m.tid).fields["Tgid"]) in guest.pids():
+        elif (pid := procfs.status(m.tid).tgid) in guest.pids():
             if m.what == MUST_NOT_ENTER:
                 on = await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
             elif m.what == STALE_OFFSET:
@@ -58,6 +61,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
                 on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
             else:
                 on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
+                if on and queries is not None:
+                    queries.note_user(pid)
     await tell(Answer(id=m.id, on=on))
 
 

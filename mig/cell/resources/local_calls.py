@@ -15,6 +15,7 @@ from mig.kernel.tracepoints import Counter, Recorder
 log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
+_ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -26,16 +27,12 @@ def count_directory_locks(device: int) -> Counter | None:
 
 def record_new_watches(cgroup: Path) -> Recorder | None:
     """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
-    try:
-        return Recorder(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
-    except OSError as e:
-        log.warning("the tracepoint %s cannot be used: %s", _ADD_WATCH, e)
-        return None
+    return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
-def count_absolute_seeks(cgroup: Path, fds: Collection[int]) -> Counter | None:
-    """Count the calls of lseek(2) with SEEK_SET on the descriptor numbers ``fds``. This slows down every system call on the host."""
-    return _count(_LSEEK, f"whence == 0 && {_any_of(fds)}", cgroup=str(cgroup))
+def record_seeks(cgroup: Path, fds: Collection[int]) -> Recorder | None:
+    """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of the descriptor numbers ``fds``."""
+    return _record(_LSEEK, f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}", ["fd", "whence"], cgroup=str(cgroup))
 
 
 class StaleOffsets:
@@ -52,7 +49,7 @@ class StaleOffsets:
         pid = procfs.status(tid).tgid
         found = [d for d in procfs.descriptors(pid).values() if d.ino == ino and d.target.startswith("/")][:_MAX_DESCRIPTORS]
         if found and (pid, ino) not in self._counters:
-            condition = f"(whence == 0 || (whence == 1 && offset == 0)) && {_any_of([d.fd for d in found])}"
+            condition = f"{_ASKS_OR_SETS} && {_any_of([d.fd for d in found])}"
             if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
                 self._counters[pid, ino] = counter, found[0].target
 
@@ -75,6 +72,14 @@ class StaleOffsets:
 
 def _any_of(fds: Collection[int]) -> str:
     return f"({' || '.join(f'fd == {fd}' for fd in fds)})"
+
+
+def _record(event: str, condition: str, fields: list[str], **where: Any) -> Recorder | None:
+    try:
+        return Recorder(event, condition, fields, **where)
+    except OSError as e:
+        log.warning("the tracepoint %s cannot be used: %s", event, e)
+        return None
 
 
 def _count(event: str, condition: str, **where: Any) -> Counter | None:

@@ -17,10 +17,9 @@ import os
 import socket
 import threading
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 
 from mig import losses
-from mig.cell.resources import local_calls
+from mig.cell.resources.offset_queries import OffsetQueries
 from mig.criu import file_offsets as criu_offsets
 from mig.criu.file_offsets import Mark, Shared
 from mig.criu.sandbox_images import GIVEN, check_given
@@ -28,7 +27,6 @@ from mig.errors import MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import libc, procfs
-from mig.kernel.tracepoints import Counter
 from mig.model import SharedFile
 
 _AT_ONCE = 200
@@ -66,10 +64,14 @@ def _has_others(root: str, m: Mark) -> bool:
 class SharedOffsets:
     """Duplicates of the guest's descriptors with shared offsets, by index in ``shared``. Create it while the restored guest is frozen.
 
-    ``marks`` lists the files that use the real offset. With ``bind`` (on a host) they are bound to home's descriptions now.
+    ``marks`` lists the files that use the real offset. With ``bind`` (on a host) they are bound to home's descriptions now, and
+    ``queries`` tells whether the guest has relied on the host's offsets.
     """
 
-    def __init__(self, shared: list[SharedFile], pids: Iterable[int], marks: Mapping[int, Mark] = {}, *, bind: bool = False) -> None:
+    def __init__(
+        self, shared: list[SharedFile], pids: Iterable[int], marks: Mapping[int, Mark] = {}, *, bind: bool = False,
+        queries: OffsetQueries | None = None,
+    ) -> None:  # fmt: skip
         here = {procfs.inner(p): p for p in pids} if shared else {}
         self._fds: dict[int, int] = {}
         self._real, self._bound = set(marks), bind
@@ -79,7 +81,9 @@ class SharedOffsets:
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None
         self._lock = threading.Lock()
-        self._seeks: dict[int, tuple[Counter, str]] = {}
+        self._queries, self._inodes = queries, {i: f.ino for i, f in enumerate(shared)}
+        if queries is not None:
+            queries.start(here.values())
         self.warnings: list[str] = []
         """A message for each file in which home may have missed a seek. The caller removes those that it has reported."""
         self.mounts: set[int] = set()
@@ -114,12 +118,6 @@ class SharedOffsets:
             log.warning("%s is another file now, whose position the guest shares with nobody", m.name)
             os.close(self._fds.pop(index))
             self._real.remove(index)
-
-    def count_seeks(self, marks: Mapping[int, Mark], cgroup: Path) -> None:
-        """Count the guest's absolute seeks in the bound files that it reads. Home cannot see one that leaves the offset unchanged."""
-        for i in self._real if self._bound else ():
-            if (m := marks[i]).flags & os.O_ACCMODE != os.O_WRONLY and (counter := local_calls.count_absolute_seeks(cgroup, [m.fd])):
-                self._seeks[i] = counter, m.name
 
     def find(self, holders: list[tuple[int, int]]) -> list[int | None]:
         """Return the index of the shared file behind each (host PID, descriptor), or None for any other file. Blocking."""
@@ -171,10 +169,9 @@ class SharedOffsets:
         if not self._bound or index in self._appending:
             return Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
         position, contended, has_diverged = ioctls.settle(fd)
-        if has_diverged and index in self._seeks and self._seeks[index][0].read():
-            counter, name = self._seeks.pop(index)
-            counter.close()
-            self.warnings.append(ioctls.describe_missed_seek(name))
+        has_differed = has_diverged or position != os.lseek(fd, 0, os.SEEK_CUR)
+        if has_differed and self._queries is not None and index in self._names and self._queries.take(self._inodes.get(index, -1)):
+            self.warnings.append(ioctls.describe_missed_seek(self._names[index]))
         return Shared(fd, position, contended)
 
     def park(self) -> None:
@@ -219,8 +216,6 @@ class SharedOffsets:
         with self._lock:
             self._close()
             self._drop_queue()
-            while self._seeks:
-                self._seeks.popitem()[1][0].close()
 
     def _close(self) -> None:
         self._numbers = tuple(self._fds)
