@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 
 from mig.checkpoints.disk import CheckpointDir
+from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.crash_repair import repair
+from mig.homefs.undo.rollback.doubts import Copies, Doubt
 from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import User
 from mig.kernel import pidfd, procfs
-
-_NAMED = 10
-"""The most files that the doubts about one rollback name."""
 
 
 def user_of(kept: CheckpointDir) -> User:
@@ -23,16 +22,22 @@ def user_of(kept: CheckpointDir) -> User:
 def put_back(kept: CheckpointDir, number: int, *, trust: bool = False, emptied: bool = True) -> Result:
     """Roll home's files back to the checkpoint ``number``, repairing the undo log first after a power failure.
 
-    ``trust``: proceed even if the power failure has left the log incomplete.  ``emptied``: files that a boot removed from /tmp are no
-    conflict.
+    ``trust``: proceed even if the power failure has left the log incomplete, or a doubtful file cannot be copied.  ``emptied``: files
+    that a boot removed from /tmp are no conflict.
     """
     booted = emptied and kept.about().boot != pidfd.boot_id()
-    doubts: list[str] = []
+    doubts: list[Doubt] = []
+    copies = Copies(kept.about().pid, user_of(kept))
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
-        if (reasons := repair(str(kept.undo), number, started, booted=booted, user=user_of(kept), doubts=doubts)) and not trust:
+        reasons = repair(str(kept.undo), number, started, booted=booted, user=user_of(kept), doubts=doubts)
+        if (reasons := reasons + copies.make(doubts)) and not trust:
+            copies.discard()
             return Result(reasons)
     root = kept.about().root or "/"
     result = undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())
-    result.doubts = [] if result.conflicts else doubts[:_NAMED]
+    if not result.conflicts:
+        result.doubts = copies.warnings(doubts)
+    elif progress.begun(str(kept.undo)) is None:
+        copies.discard()
     return result

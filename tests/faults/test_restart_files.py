@@ -95,6 +95,29 @@ def test_a_boot_empties_tmp(own_lab: Callable[..., LabUnderTest], power_fails: b
 
 
 @pytest.mark.thorough
+def test_a_file_that_another_may_have_written_at_a_power_failure_is_copied(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none")
+    text = "exec 3>>own; step a; echo job >> shared; echo job >&3; step b; cat shared own > result; : > done"
+    job = Script(lab, "doubtful", text, "-N", "n2", setup="echo old > shared")
+    job.at("a")
+    number = job.save()
+    lab.spawn(HOME, "exec 3>>shared; touch opened; exec sleep 1000", uid=1000, cwd=job.directory)
+    lab.wait_for(lab.path(HOME, f"{job.directory}/opened").exists, "the other has it open")
+    job.go("a")
+    job.at("b")
+    undo = lab.path(HOME, f"/var/lib/mig/checkpoints/{lab.wait_for(lambda: safe_checkpoints(lab), 'it is on the disk')[0]}/undo")
+    lab.wait_for((undo / f"safe-{number}").exists, "the last checkpoint is on the disk")
+    lab.kill(HOME)
+    lab.start(HOME)
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored"), "it is restarted")
+    (warning,) = (e["reason"] for e in lab.events(HOME, kind="recover", outcome="warning"))
+    assert f"{job.directory}/shared" in warning and "its contents are kept in " in warning
+    assert lab.run(HOME, ["cat", warning.rpartition(" kept in ")[2]], 1000).stdout == "old\njob\n"
+    job.go("b")
+    assert job.result() == "old\njob\njob\n"
+
+
+@pytest.mark.thorough
 def test_a_scratch_file_without_a_copy_stops_it(own_lab: Callable[..., LabUnderTest]) -> None:
     """It is a job of -h, and stays at home when it is recovered by hand."""
     lab = own_lab("--set", "auto=none")

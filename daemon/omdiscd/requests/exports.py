@@ -73,10 +73,14 @@ class ExportOperations:
                     raise CannotMove(f"{what} is not exported, and is left as it was", reasons=["it has a guard, which could run it too"])
                 await self._stop(kept, number, about)
                 kept, number, about = find_own(call, name)  # it may have exited first
+                doubts: list[str] = []
                 try:
-                    await _in_own_thread(lambda: _send(kept, number, to, key))
+                    await _in_own_thread(lambda: _send(kept, number, to, key, doubts))
                 except OSError as e:
                     raise failure(f"{what} could not be exported", e, f"it does not run; mosctl recover {kept.name} resumes it here") from e
+                finally:
+                    for doubt in doubts:
+                        self._events.add("recover", pid=about.pid, comm=about.comm, outcome="warning", reason=doubt)
         self._events.add("checkpoint", pid=about.pid, comm=about.comm, outcome="exported", reason=f"user {call.caller.uid} asked")
         return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
 
@@ -140,8 +144,8 @@ def _runs(who: ProcessId) -> bool:
     return pidfd.still(who) and procfs.state(who.pid) not in (None, "Z")
 
 
-def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> None:
-    """Roll the files of a stopped job back to the checkpoint ``number``, and send it."""
+def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes, doubts: list[str]) -> None:
+    """Roll the files of a stopped job back to the checkpoint ``number``, and send it. ``doubts`` gets the rollback's warnings."""
     about = kept.about()
     kept.note(dataclasses.replace(about, failed=True))  # else the next boot would start it here too
     refused = f"{about.comm} ({about.pid}) is not exported; it does not run, and its checkpoints stay on this node"
@@ -149,8 +153,9 @@ def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> No
         raise CannotMove(refused, reasons=["this node has lost power, and the job's files may be incomplete"])
     if kept.load(number)[1].files is None:
         raise CannotMove(refused, reasons=["the checkpoint is of version 0.1, which has no list of the job's files"])
-    if conflicts := home_files.put_back(kept, number).conflicts:
-        raise CannotMove(refused, reasons=conflicts)
+    if (undone := home_files.put_back(kept, number)).conflicts:
+        raise CannotMove(refused, reasons=undone.conflicts)
+    doubts += undone.doubts
     _write(kept, number, to, key)
 
 

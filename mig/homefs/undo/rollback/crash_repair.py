@@ -19,6 +19,7 @@ from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import progress, rights, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
+from mig.homefs.undo.rollback.doubts import Doubt
 from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, has_result, path_of, without_failed
 from mig.homefs.undo.writer import write_ordering
 from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_intact, numbers_in, read_seen, read_sums, remove_generation
@@ -42,12 +43,12 @@ class _Torn:
 
 
 def repair(
-    directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT, doubts: list[str] | None = None
+    directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT, doubts: list[Doubt] | None = None
 ) -> list[str]:
     """Repair the log from the mark ``to`` on, and return the reasons if that is impossible.  Raises ``OSError``.
 
     ``failed`` is the latest possible time of the power failure, in ns since 1970; later changes are not the guest's.  ``doubts`` gets
-    a message for each file whose last change is taken for the guest's but may be another's.  For the other arguments
+    each file whose last change is taken for the guest's but may be another's.  For the other arguments
     see :func:`mig.homefs.undo.rollback.restore.undo`.
     """
     directory = os.path.realpath(directory)
@@ -100,7 +101,7 @@ def _generation(directory: str, number: int) -> _Torn:
 
 
 class _Repair:
-    def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool, doubts: list[str]) -> None:
+    def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool, doubts: list[Doubt]) -> None:
         self._booted, self._doubts = booted, doubts
         self._torn, self._again = torn, progress.came_back(directory)
         self._earlier, self._devices = progress.undone(directory), Devices()
@@ -255,13 +256,13 @@ class _Repair:
         """Record if the last change of a file came too late for the log to tell whose it is."""
         g, slot = slots[-1]
         was = r.Seen.at(g.slots, slot)
-        if st.st_ctime_ns not in self._unsettled:
-            return
+        if st.st_ctime_ns >= self._unsettled.stop:
+            return  # a conflict
+        # However old its timestamps are: data that is overwritten in place may reach the disk without them.
         is_open = any(g.slots[(at := slot * r.SLOT_SIZE + r.OPEN_AT) : at + 1]) and not any(r.Seen.at(h.slots, n).shared for h, n in slots)
         has_new_rights = was.mode and (was.mode & ~_SET_ID, was.uid, was.gid) != (st.st_mode & ~_SET_ID, st.st_uid, st.st_gid)
-        if is_open or (has_new_rights and (g.number, slot) not in self._same_rights):
-            what = "what another process wrote to" if is_open else "another process's change of the mode or owner of"
-            self._doubts.append(f"the rollback may have removed {what} {os.fsdecode(path)} just before the power failure")
+        if is_open or (has_new_rights and st.st_ctime_ns in self._unsettled and (g.number, slot) not in self._same_rights):
+            self._doubts.append(Doubt(path, st, is_open))
 
     def _with_same_rights(self, history: History) -> set[tuple[int, int]]:
         steps = [(g, step.record) for g, _, step in self._steps(history) if isinstance(step.record, r.Found | r.New)]

@@ -16,7 +16,9 @@ import pytest
 
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback.crash_repair import repair
+from mig.homefs.undo.rollback.doubts import Copies, Doubt
 from mig.homefs.undo.rollback.restore import undo
+from mig.homefs.undo.rollback.rights import ROOT, User
 from mig.homefs.undo.rollback.steps import Rollback
 from mig.kernel import libc
 from tests.support.kernel.homefs_host import Home, home
@@ -220,9 +222,28 @@ def test_readers_do_not_keep_a_job_from_going_on_after_a_power_failure(s: Scene)
 
 def doubts_after_power_failure(s: Scene) -> list[str]:
     s.kill()
-    doubts: list[str] = []
+    doubts: list[Doubt] = []
     assert repair(s.log, 1, time.time_ns() + r.COARSE_NS, doubts=doubts) == []
-    return doubts
+    return Copies(1, ROOT).warnings(doubts)
+
+
+def test_a_write_whose_timestamp_has_not_reached_the_disk_is_a_doubt(s: Scene) -> None:
+    with _mapped(s.f) as pages:
+        s.write(b"job", 98)
+        s.kill()
+        pages[100:105] = b"other"
+    with open(f"{s.log}/1/seen", "r+b") as seen:  # as if the slots had been synced a minute later, but before anybody saw the mapping
+        os.pwrite(seen.fileno(), r.SETTLED.pack(later := time.time_ns() + 60 * 10**9, 0), r.SETTLED_AT)
+        for slot in (1, 2):
+            os.pwrite(seen.fileno(), b"\0", slot * r.SLOT_SIZE + r.SHARED_AT)
+    doubts: list[Doubt] = []
+    assert repair(s.log, 1, later, doubts=doubts) == [] and len(doubts) == 1
+
+
+def test_a_doubtful_file_that_its_user_cannot_copy_is_a_reason_to_refuse(tmp_path: Path) -> None:
+    (secret := tmp_path / "secret").touch(0o600)
+    (reason,) = Copies(1, User(1000, 1000)).make([Doubt(bytes(secret), secret.stat(), is_write=True)])
+    assert reason.startswith(f"{secret}: another process may have written") and "--force" in reason
 
 
 @pytest.mark.parametrize("other", [True, False])
