@@ -242,7 +242,7 @@ class Agent:
                 k.note_clock(sent)
                 self.resources.advance_clocks(clocks)
                 with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.Pong(cut_off=self.supervisor.cut_off))
+                    await k.send(home.Pong(cut_off=self.supervisor.cut_off, sent=sent, realtime=time.time_ns()))
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.note_clock(sent)

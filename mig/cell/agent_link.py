@@ -11,6 +11,7 @@ import time
 from typing import Any, TypeVar
 
 from mig import timeouts, wire
+from mig.cell import wall_clock
 from mig.criu.opened_paths import opened, sockets
 from mig.kernel import clocks
 from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused
@@ -25,8 +26,6 @@ M = TypeVar("M", bound=Message)
 
 _MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
 """Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
-_WALL_SKEW_NS = 5_000_000_000
-"""The difference between wall clocks from which the user is warned."""
 
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
@@ -43,8 +42,8 @@ class AgentLink:
         self.sock = sock
         self._lock = asyncio.Lock()
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}
-        self.wall_skew_s = 0.0
-        """Seconds by which this node's wall clock is ahead of home's, after :meth:`compare_clocks`; 0 if they agree."""
+        self.wall_skew_ns = 0
+        """Nanoseconds by which this node's wall clock is ahead of home's, after :meth:`compare_clocks`; 0 if they agree."""
 
     async def tell(self, m: Message) -> None:
         """Send one message to the agent. A send error is only logged, because the reading task detects a lost agent.
@@ -103,8 +102,7 @@ class AgentLink:
             if took < best:
                 now = clocks.now()
                 best, found = took, (m.monotonic + took // 2 - now[0], m.boottime + took // 2 - now[1])
-                skew = time.time_ns() - m.realtime
-                self.wall_skew_s = (skew - took // 2) / 1e9 if m.realtime and abs(skew) > took + _WALL_SKEW_NS else 0.0
+                self.wall_skew_ns = wall_clock.skew(m.realtime, sent, time.monotonic_ns)
         return found
 
     async def receive(self) -> wire.Map:

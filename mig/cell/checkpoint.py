@@ -21,7 +21,7 @@ from mig.cell.restore import locks
 from mig.criu.io_uring import STORES
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.inspect import device_users
-from mig.kernel import pidfd
+from mig.kernel import pidfd, procfs
 from mig.memory.modes import LEAVING
 from mig.memory.source.carrier import FullDump
 from mig.memory.source.lazy_memory import Checkpointed
@@ -32,6 +32,7 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, ProcessFacts
+from mig.network import reuseport, socket_state
 from mig.network import sockets as inet
 
 log = logging.getLogger(__name__)
@@ -141,6 +142,8 @@ class CheckpointSource(HostSource):
         self.verify()
         await self.keeper.ask_agent(home.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), home.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
+        for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.reuseport_programs):
+            self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
 
     async def send(self) -> int:
         """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""

@@ -17,7 +17,7 @@ import time
 from functools import partial
 
 from mig import paths, wire
-from mig.cell import agent_link
+from mig.cell import agent_link, wall_clock
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
 from mig.cell.children.reporter import ProcessReporter
@@ -64,7 +64,7 @@ from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
 from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
-from mig.network import plain, socket_state, sockets
+from mig.network import plain, reuseport, socket_state, sockets
 from mig.network.internal import Internal
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
@@ -81,6 +81,9 @@ class DestinationKeeper(KeeperBase):
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.directory_locks: Counter | None = None
+        self.reuseport_programs: Counter | None = None
+        self.notices: list[home.Notice] = []
+        """What the user is told when the guest runs."""
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
         self.stale_offsets = local_calls.StaleOffsets()
@@ -276,8 +279,10 @@ class DestinationKeeper(KeeperBase):
         self._guest = Guest(cell, max(self.facts.cpu_s, self.request.cpu_s or 0.0, head.cpu_s or 0.0))
         if self._internal is not None:
             self._internal.release()
-        if head.sockets:
-            socket_state.apply([socket_state.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
+        if rests := [socket_state.Rest.from_map(r) for r in head.sockets]:
+            socket_state.apply(rests, {n: p for p, n in self._guest.numbers().items()})
+            self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
+        self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
         await self._send(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
         # While the source commits: steps that cannot fail unless the connection to home does.
@@ -321,9 +326,11 @@ class DestinationKeeper(KeeperBase):
         await self._answer_go(self.guest.pid, helpers)
 
     def _trace_local_calls(self) -> None:
+        cgroup = self.prepared.cell.guest_cgroup.path
+        if self.request.saves:
+            self.reuseport_programs = reuseport.count_attachments(cgroup)
         if self.mode == "remote":
             self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
-            cgroup = self.prepared.cell.guest_cgroup.path
             self.watches = WatchMonitor(cgroup, self.prepared.root, self.prepared.device, self.tell_agent)
             self.offset_queries = OffsetQueries(cgroup, self.facts.shared_files) if self.facts.shared_files else None
 
@@ -458,7 +465,7 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        for tracer in (self.directory_locks, self.watches, self.offset_queries, self.stale_offsets):
+        for tracer in (self.directory_locks, self.reuseport_programs, self.watches, self.offset_queries, self.stale_offsets):
             if tracer is not None:
                 tracer.close()
         self.memory.close()

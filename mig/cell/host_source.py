@@ -36,6 +36,7 @@ from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.facts import gather
 from mig.kernel import filelocks, pidfd, procfs
+from mig.kernel.tracepoints import Counter
 from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
@@ -77,6 +78,7 @@ class Host(Protocol):
     settings: Settings
     withheld: Withheld
     criu_crash: CriuCrash
+    reuseport_programs: Counter | None
     held: bool
     """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
 

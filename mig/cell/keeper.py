@@ -15,12 +15,12 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 from mig import faults, logs, losses, paths, process_names, spawn, timeouts, wire
 from mig.agent.cgroups import FROZEN
-from mig.cell import agent_link, checkpoint, lease, survivors
+from mig.cell import agent_link, checkpoint, lease, survivors, wall_clock
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -68,7 +68,7 @@ class Keeper(DestinationKeeper):
         self._without_files = False
         self._kept = threading.Event()
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
-        self.holding = False
+        self.holding = self._has_reported_skew = False
         self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals()
@@ -97,8 +97,9 @@ class Keeper(DestinationKeeper):
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
         )
         await self.tell_agent(runs)
-        for notice in self._arrival_notices():
+        for notice in self.notices:
             await self.tell_agent(notice)
+        await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
@@ -276,11 +277,10 @@ class Keeper(DestinationKeeper):
                 await self.tell_agent(home.IpcObjects(objects=objects))
                 reported = objects
 
-    def _arrival_notices(self) -> Iterator[home.Notice]:
-        if skew := self.agent.wall_skew_s:
-            text = f"the clock of {self.node.name} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} that of {self.home.name}"
-            text += ", and the guest sees this time; run `timedatectl set-ntp true` on both"
-            yield home.Notice(kind="clock", text=text, prints=True)
+    async def _report_skew(self, ahead: int) -> None:
+        if ahead and not (self._has_reported_skew or self.holding or self.home.id == self.node.id):
+            self._has_reported_skew = True
+            await self.tell_agent(wall_clock.describe_skew(ahead, self.node.name, self.home.name))
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
@@ -386,6 +386,7 @@ class Keeper(DestinationKeeper):
                     self.host_cgroups.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
+                self._tasks.spawn(self._report_skew(wall_clock.skew(pong.realtime, pong.sent, lease.clock)))
             case home.Foreground(on=on):
                 await self.prepared.cell.set_foreground(on)
             case home.Move() as order:

@@ -126,6 +126,10 @@ class Pong(Message, op="pong", by="the agent"):
 
     cut_off: list[int] | None = None
     """Input pipes whose writer was lost when home restarted, by their ids."""
+    sent: int = 0
+    """As in the ``ping``."""
+    realtime: int = 0
+    """Home's wall clock in nanoseconds; 0 from an older agent."""
 
 
 @record(frozen=True, kw_only=True)

@@ -302,6 +302,8 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """Whether the mapped paths named in ``look up`` still refer to the same files."""
     cpu_s: float | None = None
     """The guest's CPU seconds at the freeze."""
+    realtime: int = 0
+    """The source's wall clock after the freeze, in nanoseconds; 0 for a stored guest or a checkpoint."""
 
 
 @record(frozen=True, kw_only=True)

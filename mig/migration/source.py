@@ -500,6 +500,7 @@ class SourceBase:
             lacking=self.carrier.lacking(),
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
             cpu_s=self.guest_cpu_s(),
+            realtime=time.time_ns(),
         )
 
     def guest_cpu_s(self) -> float:

@@ -29,6 +29,8 @@ class Rest(Mapped):
     """Whether the socket is a TCP connection with data in its send queue."""
     reset: bool = False
     """Whether the connection was reset, and its program has not seen the error yet."""
+    warning: str = ""
+    """In a checkpoint: what the user is told if the socket is restored from it."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import time
 from collections.abc import Callable
@@ -18,7 +19,6 @@ from tests.support.waiting import PATIENCE
 
 DAY = 86400
 SOURCE = Path(__file__).parents[1] / "support" / "faults" / "jumping.c"
-pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -39,6 +39,7 @@ def ahead(lab: LabUnderTest, **days: int) -> None:
             f.truncate(n * DAY)
 
 
+@pytest.mark.long
 def test_a_host_with_another_time_is_reported(jumpy: LabUnderTest) -> None:
     lab = jumpy
     ahead(lab, n2=1)
@@ -50,6 +51,26 @@ def test_a_host_with_another_time_is_reported(jumpy: LabUnderTest) -> None:
         assert guest.end() == 0 and event["reason"] in guest.last_words()
 
 
+@pytest.mark.thorough
+def test_a_small_skew_is_reported_and_does_not_set_the_guests_clock_back(jumpy: LabUnderTest) -> None:
+    lab = jumpy
+    with servant(lab) as guest:
+        guest.move("n2")
+        with lab.path("n2", "/run/ahead").open("a") as f:  # while the guest is there
+            f.truncate(2)
+        (event,) = lab.wait_for(lambda: lab.events(HOME, kind="clock", pid=guest.pid))
+        assert "the clock of n2 is " in event["reason"] and " s ahead of that of n1" in event["reason"]
+        on_n2 = time.time() + 2
+        guest.move("n3")
+        assert guest.ask("__import__('time').time()") > on_n2
+        guest.move("n2")
+        ahead(lab, n2=1)
+        guest.move("home")
+        assert guest.end() == 0 and re.search(r"its wall clock went back by 86\d\d\d s in its move to n1", guest.last_words())
+        assert "the clock of n3" not in guest.last_words()
+
+
+@pytest.mark.long
 def test_in_a_move_a_checkpoint_and_a_recovery(jumpy: LabUnderTest, programs: Guests) -> None:
     lab, faults, job = jumpy, Faults(jumpy), Job(jumpy, programs.verify)
     ahead(lab, n2=2)
@@ -69,6 +90,7 @@ def test_in_a_move_a_checkpoint_and_a_recovery(jumpy: LabUnderTest, programs: Gu
     job.end()
 
 
+@pytest.mark.long
 def test_a_job_is_saved_at_once_when_homes_clock_is_set_back(jumpy: LabUnderTest) -> None:
     """What others change in its files would look older than its own changes, and be undone with them."""
     ahead(jumpy, n1=1)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Faults
+from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import migrate, servant
 
 pytestmark = pytest.mark.thorough
@@ -82,3 +84,29 @@ def test_the_loss_of_a_reuseport_program_is_reported(lab: LabUnderTest) -> None:
         lab.wait_for(lambda: len(told(lab, guest.pid)) > 1, "both are reported")
         assert [reason.partition(" port ")[2][:4] for reason in told(lab, guest.pid)] == ["7705", "7706"]
         assert guest.end() == 0 and all(reason in guest.last_words() for reason in told(lab, guest.pid))
+
+
+def test_a_reuseport_program_on_a_port_that_home_shares_is_reported_and_stays(lab: LabUnderTest) -> None:
+    with servant(lab, 1000) as guest, servant(lab, 1000) as at_home:
+        at_home.do(UDP + "group = steered(7707)")
+        guest.do(UDP + "own = udp(7707, socket.SO_REUSEPORT)")
+        migrate(lab, guest.pid, "n2")
+        assert guest.end() == 0
+        (reason,) = told(lab, guest.pid)
+        assert "port 7707 cannot choose between" in reason and reason in guest.last_words()
+        at_home.do("group[0].setsockopt(socket.SOL_SOCKET, 68, 0)")  # SO_DETACH_REUSEPORT_BPF fails without a program
+
+
+@pytest.mark.parametrize("has_program", [True, False])
+def test_a_reuseport_program_that_a_restart_loses_is_reported(lab: LabUnderTest, has_program: bool) -> None:
+    group = "steered(7709)" if has_program else "[udp(7709, socket.SO_REUSEPORT) for _ in range(2)]"
+    program = f"import os, socket\n{UDP}\ngroup = {group}\nos.system('touch at-a; until [ -e go-a ]; do sleep 0.1; done')"
+    job = Script(lab, f"steered-{has_program}", f"python3 -Sc {shlex.quote(program)}; touch result done", "-N", "n2")
+    job.at("a")
+    job.save()
+    assert not told(lab, job.pid)
+    job.kill_host()
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid), "it is restarted")
+    job.go("a")
+    job.result()
+    assert ["port 7709 is lost in a restart" in reason for reason in told(lab, job.pid)] == [True] * has_program
