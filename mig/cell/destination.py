@@ -20,6 +20,7 @@ from mig import paths, wire
 from mig.cell import agent_link, wall_clock
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
+from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
@@ -84,6 +85,7 @@ class DestinationKeeper(KeeperBase):
         self.reuseport_programs: Counter | None = None
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
+        self.probes: PidProbes | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
         self.stale_offsets = local_calls.StaleOffsets()
@@ -327,6 +329,7 @@ class DestinationKeeper(KeeperBase):
 
     def _trace_local_calls(self) -> None:
         cgroup = self.prepared.cell.guest_cgroup.path
+        self.probes = PidProbes(cgroup, self.prepared.cell.init_pid, self.facts, self.children, self.tell_agent)
         if self.request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if self.mode == "remote":
@@ -465,7 +468,7 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        for tracer in (self.directory_locks, self.reuseport_programs, self.watches, self.offset_queries, self.stale_offsets):
+        for tracer in (self.directory_locks, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
             if tracer is not None:
                 tracer.close()
         self.memory.close()

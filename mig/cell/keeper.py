@@ -118,6 +118,8 @@ class Keeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
+        if self.probes is not None:
+            self._tasks.spawn(self.probes.run())
         if self.watches is not None:
             self._tasks.spawn(lasting(partial(self.watches.run, self.guest)))
         await self.over.wait()
@@ -250,6 +252,8 @@ class Keeper(DestinationKeeper):
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
+        if self.probes is not None:
+            await self.probes.flush()
         notices = []
         self.doubts += losses.take(self.node.name)
         while self.doubts:

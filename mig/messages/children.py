@@ -91,5 +91,12 @@ class Covered(Message, op="covered", by="the agent"):
     pids: list[int]
 
 
-FROM_KEEPER = (AskPids, Processes)
+@record(frozen=True, kw_only=True)
+class Probed(Message, op="probed", by="the keeper"):
+    """The guest has sent the signal 0 to these PIDs, which are not in its cell."""
+
+    pids: list[int]
+
+
+FROM_KEEPER = (AskPids, Processes, Probed)
 FROM_AGENT = (Pids, ChildSignal, Covered)

@@ -21,7 +21,7 @@ from mig.agent.keepers import Keepers
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.messages import children
-from mig.messages.children import AskPids, ChildSignal, Covered, Process, Processes
+from mig.messages.children import AskPids, ChildSignal, Covered, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
 
@@ -61,7 +61,7 @@ class Children:
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
-        self._is_closed = False
+        self._is_closed = self._has_missed_process = False
 
     async def run(self) -> None:
         """Keep the deputies and reservations up to date, until cancelled."""
@@ -141,9 +141,19 @@ class Children:
             case Processes() as scan:
                 if k.epoch == self._guest.life.epoch and not self._is_closed:
                     self._on_scan(k.epoch, scan)
+            case Probed(pids=pids):
+                self._on_probes(pids)
             case _:
                 return False
         return True
+
+    def _on_probes(self, pids: list[int]) -> None:
+        """Warn, once, if a process that the guest has not found in its cell is alive here."""
+        others = set(pids) - {self._guest.pid, *self.pids()} if not self._has_missed_process else ()
+        if alive := [pid for pid in others if procfs.state(pid) not in (None, "Z")]:
+            self._has_missed_process = True
+            what = f"on {self._guest.row.where} it was told that process {min(alive)} does not exist, although that runs at home"
+            self.report_and_warn(f"{what}; if it relies on PID files or waits for other programs, run it without moves or checkpoints")
 
     def _on_scan(self, epoch: int, scan: Processes) -> None:
         deputies = self._deputies

@@ -1,9 +1,11 @@
-"""Count the guest's system calls on home's files that the host's kernel executes without telling home: flock(2) on a directory,
-lseek(2) and inotify_add_watch(2).
+"""Trace the guest's system calls that the host's kernel executes without telling home: flock(2) on a directory, lseek(2),
+inotify_add_watch(2) and kill(2).
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 from collections.abc import Collection
 from pathlib import Path
@@ -28,6 +30,27 @@ def count_directory_locks(device: int) -> Counter | None:
 def record_new_watches(cgroup: Path) -> Recorder | None:
     """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
     return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
+
+
+def record_probes(cgroup: Path) -> Recorder | None:
+    """Record the PIDs to which kill(2) sends the signal 0."""
+    return _record("syscalls/sys_enter_kill", "sig == 0 && pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+
+
+async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
+    """Wait until ``recorder`` has a hit from ``since_ns`` on, or for ``timeout`` seconds."""
+    loop, is_hit = asyncio.get_running_loop(), asyncio.Event()
+    for fd in (fds := recorder.fds if recorder is not None else []):
+        loop.add_reader(fd, is_hit.set)
+    try:
+        if recorder is not None and any(recorder.read(since_ns)):  # adding the descriptor to an epoll has consumed that wake-up
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await is_hit.wait()
+    finally:
+        for fd in fds:
+            loop.remove_reader(fd)
 
 
 def record_seeks(cgroup: Path, fds: Collection[int]) -> Recorder | None:

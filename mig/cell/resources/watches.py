@@ -85,22 +85,12 @@ class WatchMonitor:
 
     async def run(self, guest: Guest) -> None:
         """Poll until cancelled, and also as soon as the guest adds a watch."""
-        loop, is_added = asyncio.get_running_loop(), asyncio.Event()
-        for fd in (fds := self._added.fds if self._added is not None else []):
-            loop.add_reader(fd, is_added.set)
-        try:
-            while True:
-                interval = max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(interval):
-                        await is_added.wait()
-                is_added.clear()
-                if not await self._check(guest.pids):
-                    return
-                await asyncio.sleep(self._cpu_s)  # a guest that adds watches all the time gets at most half a CPU for that
-        finally:
-            for fd in fds:
-                loop.remove_reader(fd)
+        while True:
+            interval = max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD)
+            await local_calls.wait_for_hit(self._added, self._added_ns, interval)
+            if not await self._check(guest.pids):
+                return
+            await asyncio.sleep(self._cpu_s)  # a guest that adds watches all the time gets at most half a CPU for that
 
     async def finish(self) -> None:
         """After the guest's exit, report what its last watches have missed."""

@@ -1,0 +1,37 @@
+"""A guest that looks for a living process at home with ``kill -0`` gets a warning, and one that looks for its own does not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import servant
+
+PROBE = """
+import subprocess
+def exists(pid):
+    try: return os.kill(pid, 0) is None
+    except ProcessLookupError: return False
+"""
+
+
+def test_a_probe_for_a_process_at_home_is_reported(lab: Any) -> None:
+    with servant(lab) as s, servant(lab) as at_home:
+        s.do(PROBE)
+        s.move("n2")
+        assert not s.ask(f"exists({at_home.pid})")
+        assert s.end() == 0 and f"on n2 it was told that process {at_home.pid} does not exist" in s.last_words()
+
+
+@pytest.mark.thorough
+def test_probes_for_its_own_processes_and_for_dead_ones_are_not(lab: Any) -> None:
+    with servant(lab) as s:
+        dead = int(lab.run("n1", "echo $$", 1000).stdout)
+        s.do(PROBE + "children = [subprocess.Popen('cat', stdin=subprocess.PIPE)]")
+        s.move("n2")
+        s.do("children.append(subprocess.Popen('cat', stdin=subprocess.PIPE))")
+        lab.wait_for(lambda: lab.alive("n1", s.ask("children[1].pid")), "the new child has a deputy")
+        assert s.ask("all(map(exists, [os.getpid(), *(c.pid for c in children)]))")
+        assert s.ask("[c.communicate() and exists(c.pid) for c in children]") == [False, False] and not s.ask(f"exists({dead})")
+        assert s.end() == 0 and s.last_words() == ""
