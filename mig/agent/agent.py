@@ -133,7 +133,7 @@ class Agent:
         g.watchers.close()
         await short_writes.wait_for_background()
         if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
-            job_stderr.warn(g.pid, g.name, losses.take())
+            job_stderr.warn(g.pid, g.name, losses.take(g.node.name))
 
     def _has_exited_in_first_cell(self) -> bool:
         return self.terminator.has_exited and self.guest.life.epoch == 1 and not (self.requests.is_checkpointed or self.parts.exist)
@@ -188,8 +188,6 @@ class Agent:
                 self.supervisor.configure(wanted)
                 await self.checkpoints.yield_to_move()
                 await self.moves.move(wanted, reply)
-                for text in losses.take() if g.life.epoch else ():
-                    self._notify(home.Notice(kind="error", text=text, unreliable=True))
             case orders.Save() as save:
                 await self.supervisor.save_now(save, reply)
             case orders.Revive() as revive:
@@ -252,7 +250,7 @@ class Agent:
                 k.note_clock(sent)
                 self.resources.advance_clocks(clocks)
                 with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.Pong(cut_off=self.supervisor.cut_off))
+                    await k.send(home.Pong(cut_off=self.supervisor.cut_off, sent=sent, realtime=time.time_ns()))
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.note_clock(sent)

@@ -17,9 +17,10 @@ import time
 from functools import partial
 
 from mig import paths, wire
-from mig.cell import agent_link
+from mig.cell import agent_link, wall_clock
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
+from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
@@ -28,8 +29,10 @@ from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources import databases, local_calls
 from mig.cell.resources.network import CellNetwork
+from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
+from mig.cell.resources.watches import WatchMonitor
 from mig.cell.restore import file_offsets
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.home_locks import HomeLocks
@@ -63,7 +66,7 @@ from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
 from mig.model import External, NodeInfo, Sandbox
 from mig.network import cell as cells
-from mig.network import plain, socket_state, sockets
+from mig.network import plain, reuseport, socket_state, sockets
 from mig.network.internal import Internal
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
@@ -84,6 +87,12 @@ class DestinationKeeper(KeeperBase):
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.directory_locks: Counter | None = None
+        self.reuseport_programs: Counter | None = None
+        self.notices: list[home.Notice] = []
+        """What the user is told when the guest runs."""
+        self.probes: PidProbes | None = None
+        self.watches: WatchMonitor | None = None
+        self.offset_queries: OffsetQueries | None = None
         self.stale_offsets = local_calls.StaleOffsets()
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
@@ -257,7 +266,7 @@ class DestinationKeeper(KeeperBase):
             pins=True,
             shm=True,
         )  # fmt: skip
-        counting = asyncio.ensure_future(asyncio.to_thread(self._count_directory_locks))  # waits while another counter is being closed
+        counting = asyncio.ensure_future(asyncio.to_thread(self._trace_local_calls))  # waits while another counter is being closed
         await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         img = str(self.work / "img")
@@ -296,8 +305,10 @@ class DestinationKeeper(KeeperBase):
         self._guest = Guest(cell, max(self.facts.cpu_s, self.request.cpu_s or 0.0, head.cpu_s or 0.0))
         if self._internal is not None:
             self._internal.release()
-        if head.sockets:
-            socket_state.apply([socket_state.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
+        if rests := [socket_state.Rest.from_map(r) for r in head.sockets]:
+            socket_state.apply(rests, {n: p for p, n in self._guest.numbers().items()})
+            self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
+        self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
         await self._send(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
         # While the source commits: steps that cannot fail unless the connection to home does.
@@ -306,17 +317,17 @@ class DestinationKeeper(KeeperBase):
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
-        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
-        self.positions.count_seeks(marks, cell.guest_cgroup.path)
+        await counting
+        bind = self.mode == "remote"
+        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.offset_queries)
         if self._served >= 0 and self.agreed.root_allowed:
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
-        await counting
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         word = await wire.arecv(self.conn)
         if word.get("op") == Fill.op:
             word = await self._fill()
-        self._expect(word, Go)
+        go = self._expect(word, Go)
         await reach(Fault.BEFORE_RUNNING)
         if self.request.leased:
             await self._lease.begin(self.agent)
@@ -324,7 +335,7 @@ class DestinationKeeper(KeeperBase):
         self.journal.write(RUNNING)  # accepted: the move can no longer be aborted
         self.network.go()  # before home is notified and sends its queued packets
         cell.dismiss()
-        await self.tell_agent(home.Accepted())  # before the guest can have side effects
+        await self.tell_agent(home.Accepted(unconfirmed=go.unconfirmed))  # before the guest can have side effects
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
@@ -340,9 +351,15 @@ class DestinationKeeper(KeeperBase):
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
 
-    def _count_directory_locks(self) -> None:
+    def _trace_local_calls(self) -> None:
+        cgroup = self.prepared.cell.guest_cgroup.path
+        self.probes = PidProbes(cgroup, self.prepared.cell.init_pid, self.facts, self.children, self.tell_agent)
+        if self.request.saves:
+            self.reuseport_programs = reuseport.count_attachments(cgroup)
         if self.mode == "remote":
             self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
+            self.watches = WatchMonitor(cgroup, self.prepared.root, self.prepared.device, self.tell_agent)
+            self.offset_queries = OffsetQueries(cgroup, self.facts.shared_files) if self.facts.shared_files else None
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
@@ -475,9 +492,9 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        if self.directory_locks is not None:
-            self.directory_locks.close()
-        self.stale_offsets.close()
+        for tracer in (self.directory_locks, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
+            if tracer is not None:
+                tracer.close()
         self.memory.close()
         self.shared.close()
         self.ipc.close()

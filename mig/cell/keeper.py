@@ -16,19 +16,18 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 from mig import faults, logs, losses, paths, process_names, spawn, timeouts, wire
 from mig.agent.cgroups import FROZEN
-from mig.cell import agent_link, checkpoint, lease, survivors
+from mig.cell import agent_link, checkpoint, lease, survivors, wall_clock
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
-from mig.cell.resources.watches import WatchMonitor
 from mig.cell.split.splitter import Splitter
 from mig.cell.stored import StoredKeeper
 from mig.cell.survivors import Survivors
@@ -75,7 +74,7 @@ class Keeper(DestinationKeeper):
         self.parked: mount.FuseMount | None = None
         """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
-        self.holding = False
+        self.holding = self._has_reported_skew = False
         self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals()
@@ -104,8 +103,9 @@ class Keeper(DestinationKeeper):
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
         )
         await self.tell_agent(runs)
-        for notice in self._arrival_notices():
+        for notice in self.notices:
             await self.tell_agent(notice)
+        await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
@@ -124,7 +124,10 @@ class Keeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
-            self._tasks.spawn(lasting(partial(WatchMonitor().run, self.guest, self.prepared.root, self.prepared.device, self.tell_agent)))
+        if self.probes is not None:
+            self._tasks.spawn(self.probes.run())
+        if self.watches is not None:
+            self._tasks.spawn(lasting(partial(self.watches.run, self.guest)))
         await self.over.wait()
         self._direct_signals.close()
         self.services.close()
@@ -161,6 +164,8 @@ class Keeper(DestinationKeeper):
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await pending.drain(self.prepared.device)
+            if self.watches is not None:
+                await self.watches.finish()
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
             await short_writes.wait_for_background()  # for its warnings
@@ -250,14 +255,18 @@ class Keeper(DestinationKeeper):
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()
+            if self.offset_queries is not None:
+                await asyncio.to_thread(self.offset_queries.poll)
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
             await asyncio.sleep(1)
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
+        if self.probes is not None:
+            await self.probes.flush()
         notices = []
-        self.doubts += losses.take()
+        self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:
@@ -283,11 +292,10 @@ class Keeper(DestinationKeeper):
                 await self.tell_agent(home.IpcObjects(objects=objects))
                 reported = objects
 
-    def _arrival_notices(self) -> Iterator[home.Notice]:
-        if skew := self.agent.wall_skew_s:
-            text = f"the clock of {self.node.name} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} that of {self.home.name}"
-            text += ", and the guest sees this time; run `timedatectl set-ntp true` on both"
-            yield home.Notice(kind="clock", text=text, prints=True)
+    async def _report_skew(self, ahead: int) -> None:
+        if ahead and not (self._has_reported_skew or self.holding or self.home.id == self.node.id):
+            self._has_reported_skew = True
+            await self.tell_agent(wall_clock.describe_skew(ahead, self.node.name, self.home.name))
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
@@ -395,6 +403,7 @@ class Keeper(DestinationKeeper):
                     self.host_cgroups.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
+                self._tasks.spawn(self._report_skew(wall_clock.skew(pong.realtime, pong.sent, lease.clock)))
             case home.Foreground(on=on):
                 await self.prepared.cell.set_foreground(on)
             case home.Move() as order:
@@ -415,7 +424,7 @@ class Keeper(DestinationKeeper):
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
             case home.Caller() as caller:
-                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets))
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets, self.offset_queries))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):

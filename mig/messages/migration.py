@@ -304,6 +304,8 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """Whether the mapped paths named in ``look up`` still refer to the same files."""
     cpu_s: float | None = None
     """The guest's CPU seconds at the freeze."""
+    realtime: int = 0
+    """The source's wall clock after the freeze, in nanoseconds; 0 for a stored guest or a checkpoint."""
 
 
 @record(frozen=True, kw_only=True)
@@ -329,6 +331,9 @@ class Running(Message, op="running", by="the destination"):
 @record(frozen=True, kw_only=True)
 class Go(Message, op="go", by="the source", answered=(Running,)):
     """The move is committed: let the copy run.  If no answer comes the source asks the destination's omdiscd (``ask``) until it knows."""
+
+    unconfirmed: list[str] | None = None
+    """Present if home has not answered ``replaced`` in time: the open files that had been replaced before the move."""
 
 
 @record(frozen=True, kw_only=True)

@@ -29,6 +29,8 @@ class Rest(Mapped):
     """Whether the socket is a TCP connection with data in its send queue."""
     reset: bool = False
     """Whether the connection was reset, and its program has not seen the error yet."""
+    warning: str = ""
+    """In a checkpoint: what the user is told if the socket is restored from it."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
@@ -57,7 +59,8 @@ def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
         except OSError as e:  # the rollback has to continue
-            losses.report(f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})")
+            what = f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})"
+            losses.report(f"{what}, and runs on without them")
 
 
 def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
