@@ -126,7 +126,9 @@ class Standby:
         gc.collect()  # a finalizer must not run beside the next guest
         left = [f"the thread {t.name}" for t in others if t.is_alive()]
         left += [f"the process {pid}" for pid in procfs.children(os.getpid()) if pid not in children]
-        for fd in _descriptors() - self._own - set(fds):
+        while (unknown := _descriptors() - self._own - set(fds)) and not left and time.monotonic() < deadline:
+            time.sleep(0.01)  # a thread that stays may be reading a file
+        for fd in unknown:
             with contextlib.suppress(FileNotFoundError):
                 left.append(f"a descriptor of {os.readlink(f'/proc/self/fd/{fd}')}")
         return left + losses.take()
