@@ -38,7 +38,7 @@ from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.client import mount, pending
-from mig.kernel import clocks, oom, priority
+from mig.kernel import clocks, oom, priority, tracepoints
 from mig.kernel.cgroup import leave_unit
 from mig.messages import children, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -638,12 +638,14 @@ def main() -> None:
     paths.make_run_dirs()
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     standby, parked = Standby(given, "--conn", "--request"), None
+    if standby.is_offered:
+        tracepoints.keep_registered()
     while given is not None:
         key, parked = _serve(given, parked)
         if parked is None:
             return
         links.retain(parked.links)
-        fds = parked.descriptors() | links.descriptors()
+        fds = parked.descriptors() | links.descriptors() | tracepoints.anchors()
         given = standby.wait(key, fds=fds, children=(links.pid(),), threads=("notifications",), until=[parked.down])
     if parked is not None:
         parked.close()

@@ -28,6 +28,21 @@ _ATTR = struct.Struct("=IIQQQ8xQI40xi")  # type, size, config, sample_period, sa
 _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
 _DATA_HEAD = 1024
 _libc = ctypes.CDLL(None, use_errno=True)
+_anchors: dict[str, int] | None = None
+
+
+def keep_registered() -> None:
+    """Keep each tracepoint that this process uses from now on registered until it exits.
+
+    Closing the last event of a tracepoint takes some 65 ms, in which no process can open one.
+    """
+    global _anchors
+    _anchors = _anchors or {}
+
+
+def anchors() -> set[int]:
+    """Return the descriptors that :func:`keep_registered` holds."""
+    return set((_anchors or {}).values())
 
 
 class Counter:
@@ -123,6 +138,10 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
     flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
     cpus = range(os.sysconf("SC_NPROCESSORS_CONF"))
     try:
+        if _anchors is not None and event not in _anchors:
+            disabled = _attributes(event, 0)
+            if (fd := int(_libc.syscall(_NR_PERF_EVENT_OPEN, disabled, os.getpid(), -1, -1, ctypes.c_ulong(_PERF_FLAG_FD_CLOEXEC)))) >= 0:
+                _anchors[event] = fd
         for target, cpu in [(group, cpu) for cpu in cpus] if threads is None else [(tid, -1) for tid in threads]:
             fd = int(_libc.syscall(_NR_PERF_EVENT_OPEN, attr, target, cpu, -1, ctypes.c_ulong(flags)))
             if fd >= 0:
