@@ -64,7 +64,7 @@ from mig.migration import workdir
 from mig.migration.journal import RUNNING
 from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
-from mig.model import External, NodeInfo, Sandbox
+from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
 from mig.network import plain, reuseport, socket_state, sockets
 from mig.network.internal import Internal
@@ -74,9 +74,6 @@ from mig.tasks import all_of
 from mig.trust import links
 
 log = logging.getLogger(__name__)
-
-_AT_ONCE = 4
-"""Number of channels that are connected concurrently."""
 
 
 class DestinationKeeper(KeeperBase):
@@ -209,7 +206,8 @@ class DestinationKeeper(KeeperBase):
                 self._namespace, self._no_network = cells.take(self.request.network)
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
             self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
-            await all_of(self.children.reserve(self.agent) if self.request.children else asyncio.sleep(0), self._connect_channels())
+            channels = self.proxies.connect(lambda e: agent_link.connect(self.home, self.request, kind="channel", id=e.id))
+            await all_of(channels, *([self.children.reserve(self.agent)] if self.request.children else []))
             if self.home.id == self.node.id:
                 await self._ask_home()
             if self._namespace is not None and self.facts.connected:
@@ -217,14 +215,6 @@ class DestinationKeeper(KeeperBase):
         except (OSError, EOFError, TimeoutError) as e:
             why = f"{self.node.name} cannot reach the home agent at {self.request.agent[0]}: {describe(e)}"
             raise MigError(why, hint="is the network between the nodes cut one way?") from e
-
-    async def _connect_channels(self) -> None:
-        async def connect(e: External) -> None:
-            self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
-
-        externals = self.facts.externals
-        for at in range(0, len(externals), _AT_ONCE):
-            await all_of(*map(connect, externals[at : at + _AT_ONCE]))
 
     async def _ask_home(self) -> None:
         """At home, fetch the real pipe ends and the guest's original credentials from the agent. A host's claims are not trusted for

@@ -37,6 +37,7 @@ from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
 from mig.homefs.mount import Layer, Mount
+from mig.homefs.mount_rights import MountRights
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import databases, unlinked
 from mig.homefs.special.file_offsets import Descriptions
@@ -466,36 +467,6 @@ class HomeServer:
         self.held.close()
         self.synthetic.close()
         os.close(self.root_fd)
-
-
-class MountRights:
-    """The access that one mount gets because the guest holds a file in its frozen original or on another mount."""
-
-    def __init__(self, server: HomeServer, mount: Mount, host: str) -> None:
-        self._server, self._mount, self._host = server, mount, host
-
-    @property
-    def guest(self) -> Guest:
-        """The guest's ids."""
-        return self._server.guest
-
-    def access(self, key: Key) -> int | None:
-        """Return the access bits with which the guest holds the file outside this mount (:meth:`HomeServer.access`)."""
-        return self._server.access(key, self._mount)
-
-    def holds(self, key: Key) -> bool | None:
-        """Return True if the guest holds the file, False if it is only an ancestor of a held file, else None."""
-        if self.access(key) is not None:
-            return True
-        return False if key in self._server.held.holdings().ancestors else None
-
-    def uses(self, node: int) -> None:
-        """Add ``node`` to the access log."""
-        self._mount.uses(node)
-
-    def refuse(self, what: str) -> None:
-        """Count and log a refused request."""
-        self._server.note(self._host, what)
 
 
 def tune(s: socket.socket) -> None:

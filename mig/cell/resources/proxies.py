@@ -13,7 +13,7 @@ import fcntl
 import logging
 import os
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
@@ -24,6 +24,7 @@ from mig.channels.cell_terminal import CellTerminal
 from mig.channels.mirror import CellMirror
 from mig.kernel import libc, procfs
 from mig.model import External, twin_key
+from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +58,15 @@ class Proxies:
         self._missing: set[int] = set()
         self._released: list[int] = []
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
+
+    async def connect(self, dial: Callable[[External], Awaitable[socket.socket]]) -> None:
+        """Open the channel of each external with ``dial``, four at a time."""
+
+        async def connect(e: External) -> None:
+            self.connected(e, await dial(e))
+
+        for at in range(0, len(self.externals), 4):
+            await all_of(*map(connect, self.externals[at : at + 4]))
 
     def connected(self, e: External, sock: socket.socket) -> None:
         """Register ``sock`` as the channel to the home agent for external ``e``."""

@@ -1,0 +1,324 @@
+"""A keeper's watch over its running guest: stops, exit, survivors, statistics, warnings and the loss of home's files."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from functools import partial
+
+from mig import losses, timeouts
+from mig.agent.cgroups import FROZEN
+from mig.cell import lease, survivors, wall_clock
+from mig.cell.children.direct_signals import DirectSignals
+from mig.cell.criu_crash import CriuCrash
+from mig.cell.destination import DestinationKeeper
+from mig.cell.namespaces.cell import Exited, Stopped
+from mig.cell.survivors import Survivors
+from mig.checkpoints import CUT_OFF
+from mig.checkpoints.lease import SILENT_S
+from mig.deputy import short_writes
+from mig.errors import MoveFailed
+from mig.homefs import ioctls
+from mig.homefs.client import mount, pending
+from mig.kernel import clocks
+from mig.messages import home
+from mig.messages.migration import HomesPart, KeepersRequest
+from mig.migration.runner import Runner
+from mig.model import NodeInfo
+from mig.os_errors import failure
+from mig.tasks import beat, lasting
+
+log = logging.getLogger(__name__)
+
+
+class RunningKeeper(DestinationKeeper):
+    """The part of a keeper that follows its running guest, and reports on it to home."""
+
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
+        super().__init__(conn, request, node)
+        self._moving: Runner | None = None
+        self._without_files = False
+        self._kept = threading.Event()
+        self._has_exited = False
+        self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
+        self.parked: mount.FuseMount | None = None
+        """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
+        self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
+        self.holding = self._has_reported_skew = False
+        self._survivors: Survivors | None = None
+        self._direct_signals = DirectSignals()
+        self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
+
+    async def _receive_guest(self) -> None:
+        if self.prepared.files is not None:  # now, when a node that can start no thread may still refuse the guest
+            threading.Thread(target=self._watch_files, args=(self.prepared.files, asyncio.get_running_loop()), daemon=True).start()
+        if self.home.id == self.node.id:
+            self._tasks.spawn(asyncio.to_thread(self._direct_signals.start))
+        await super()._receive_guest()
+
+    async def _read_agent(self) -> None:
+        """Handle the home agent's messages until it is gone."""
+        raise NotImplementedError
+
+    async def _supervise(self) -> None:
+        self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
+        if self.request.root_group is not None:
+            self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)
+        self.row.hold_until = self.row.since + self.request.hold_s
+        if self.positions is not None:
+            self._tasks.spawn(asyncio.to_thread(self.positions.park))
+        away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
+        proxied = sorted(self.proxies.proxied)
+        await self._ping()
+        runs = home.Running(
+            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
+        )
+        await self.tell_agent(runs)
+        for notice in self.notices:
+            await self.tell_agent(notice)
+        await self._report_skew(self.agent.wall_skew_ns)
+        self._tasks.spawn(self._lease.watch())
+        self.network.begin(self.tell_agent)
+        self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
+        self._tasks.spawn(lasting(self.children.run, 1.0))
+        self._tasks.spawn(lasting(self.relatives.run, 1.0))
+        self._tasks.spawn(self._read_agent())
+        self._tasks.spawn(self.semaphores.run())
+        self.memory.news()  # what was fetched before it ran
+        self.watchers.start()
+        self._tasks.spawn(self._guest_events())
+        self._kept.set()
+        self._tasks.spawn(self._await_source_ack())
+        self._tasks.spawn(lasting(self._report, 1.0))
+        self._tasks.spawn(self._home_cgroups.sentinel.watch())
+        self._tasks.spawn(lasting(self._enforce_limits, 1.0))
+        self._tasks.spawn(self.network.watch())
+        if away:
+            self._tasks.spawn(lasting(self._report_ipc, 1.0))
+        if self.probes is not None:
+            self._tasks.spawn(self.probes.run())
+        if self.watches is not None:
+            self._tasks.spawn(lasting(partial(self.watches.run, self.guest)))
+        await self.over.wait()
+        self._direct_signals.close()
+        self.services.close()
+        self.semaphores.close()
+        if self._has_exited and self.request.mount is not None and not self._no_network:
+            os.eventfd_write(self._unwatch, 1)
+            self.parked = self.prepared.park()
+        else:
+            self.prepared.end()
+
+    async def _guest_events(self) -> None:
+        try:
+            await self._follow_guest()
+        except Exception as e:  # otherwise home would never learn of its exit
+            log.exception("the guest cannot be followed any more")
+            error = failure(f"{self.node.name} cannot report its output or its end", e)
+            if not (self.over.is_set() or self.holding):
+                await self._report_lost("; ".join([error.message, *error.reasons]))
+
+    async def _follow_guest(self) -> None:
+        """Report the guest's end to home: its exit when its last process has exited, or its loss."""
+        status = await self._follow_root() if self._survivors is None else 0
+        if status is not None and self._survivors is not None:
+            await self._survivors.follow(self._report_survivors)
+            if self.prepared.cell.is_dying() or await self.criu_crash.explains(signal.SIGSEGV):  # their statuses are not known
+                status = None
+        if self.over.is_set() or self.holding:
+            return  # the guest has moved on; only the frozen original has exited
+        if status is not None:
+            await self.relatives.flush()
+            if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
+                await self.semaphores.drain()
+            await self.proxies.finish()
+            at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
+            if self.mode == "remote" and not pending.munmap_waits():
+                await pending.drain(self.prepared.device)
+            if self.watches is not None:
+                await self.watches.finish()
+            if left := self.ipc.created():
+                await self.tell_agent(home.IpcObjects(objects=left, final=True))
+            await short_writes.wait_for_background()  # for its warnings
+            await self._send_stats()
+            await self.tell_agent(home.Exit(status=status, positions=at))
+            self._has_exited = True
+            self.over.set()
+        elif not self._without_files:
+            name, crashed = self.node.name, self.criu_crash.possible
+            why = f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed"
+            await self._report_lost(self.criu_crash.injector_killed() or why)
+
+    async def _follow_root(self) -> int | None:
+        """Report the root's stops until it exits, and return its wait status; None if it was lost or has moved on."""
+        async for e in self.prepared.cell.events():
+            match e:
+                case Exited(status=status):
+                    if self.over.is_set() or self.holding or await self.criu_crash.explains(status):
+                        break
+                    if await survivors.any_left(self.guest):
+                        if self.prepared.cell.is_dying():
+                            break
+                        await self._report_root_exit(status)
+                    return status
+                case Stopped(sig=sig):
+                    self.row.state = "stopped"
+                    await self.tell_agent(home.Stopped(sig=sig))
+                case _:
+                    self.row.state = "running"
+                    await self.tell_agent(home.Continued())
+        return None
+
+    async def _report_root_exit(self, status: int) -> None:
+        """Tell home that the root has exited before other processes, after the root's output."""
+        if not self.request.survivors:
+            why = f"its first process has exited, and its others are killed because its home {self.home.name} runs an older version"
+            await self.watchers.event(
+                t=time.time(), kind="lost", pid=self.row.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
+            )
+            return
+        self._survivors = Survivors(self.guest, self.proxies, None, self.facts.uid)
+        self._survivors.elect()
+        if self._moving is not None:
+            self._moving.cancel("its first process has exited")
+        if self.row.state == "stopped":  # it was killed while it was stopped
+            self.row.state = "running"
+            await self.tell_agent(home.Continued())
+        await self.proxies.sync()
+        await self.children.flush()
+        await self.relatives.flush()
+        await self._send_warnings()
+        await self.tell_agent(home.RootExit(status=status))
+
+    async def _report_survivors(self, m: home.Survivors) -> None:
+        if not self.holding:
+            self.row.host_pid, self.row.comm = self.guest.pid, m.comm
+            await self.watchers.changed()
+            await self.tell_agent(m)
+
+    def _take_successor(self, m: home.Successor) -> None:
+        """Continue under the PID that the guest has at home after its root's exit."""
+        if self._survivors is not None:
+            self._survivors.set_root_group(m.root_group)
+            self.proxies.report_closes()
+            self.row.pid = m.pid
+            self.watchers.rename(self.socket_path(m.pid))
+            self._tasks.spawn(self.watchers.changed())
+
+    def _signal(self, sig: int, sender: int, *, group: bool) -> None:
+        if self._survivors is None:
+            self.children.signal_root(self.guest, sig, sender, group=group)
+        else:
+            self._survivors.signal(sig, sender, group=group, may_wait=self._moving is None)
+
+    def _prepare_dump(self, order: home.Move | home.Save) -> None:
+        """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
+        self._home_cgroups.sentinel.flush()
+        self._direct_signals.flush()
+        if self._survivors is not None:
+            self._survivors.flush()
+            if HomesPart.from_map(order.request).root_group is None:
+                raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
+
+    async def _report(self) -> None:
+        while True:
+            self.row.rss = max(self.guest.rss(), 0 if self.memory.done else self.facts.rss)  # arriving pages are not resident yet
+            self.used()
+            self.row.stands = self._stall_reason()
+            await self._ping()
+            if self.offset_queries is not None:
+                await asyncio.to_thread(self.offset_queries.poll)
+            if not self.holding:  # else the next keeper reports
+                await self._send_stats()
+            await asyncio.sleep(1)
+
+    async def _send_warnings(self) -> None:
+        """Tell home of the system calls that may have had another effect than without a move."""
+        if self.probes is not None:
+            await self.probes.flush()
+        notices = []
+        self.doubts += losses.take(self.node.name)
+        while self.doubts:
+            notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
+        while self.positions is not None and self.positions.warnings:
+            notices.append(home.Notice(kind="error", text=self.positions.warnings.pop(0), prints=True))
+        notices += [home.Notice(kind="error", text=ioctls.describe_missed_seek(path), prints=True) for path in self.stale_offsets.take()]
+        if self.directory_locks is not None and self.directory_locks.read():
+            self.directory_locks.close()
+            what = f"it has locked a directory on {self.node.name}, which did not exclude processes on other nodes"
+            notices.append(home.Notice(kind="error", text=f"{what}; lock a file instead, or run it at home (mosrun -h)", prints=True))
+        for notice in notices:
+            await self.tell_agent(notice)
+
+    async def _send_stats(self) -> None:
+        await self._send_warnings()
+        self.row.cpu_s = self.guest.cpu_s()
+        await self.tell_agent(home.Stats.from_map(vars(self.row)))
+
+    async def _report_ipc(self) -> None:
+        reported: list[str] = []
+        while True:
+            await beat(0.5)
+            if (objects := self.ipc.created()) != reported:
+                await self.tell_agent(home.IpcObjects(objects=objects))
+                reported = objects
+
+    async def _report_skew(self, ahead: int) -> None:
+        if ahead and not (self._has_reported_skew or self.holding or self.home.id == self.node.id):
+            self._has_reported_skew = True
+            await self.tell_agent(wall_clock.describe_skew(ahead, self.node.name, self.home.name))
+
+    async def _ping(self) -> None:
+        await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
+
+    def _stall_reason(self) -> str:
+        if self._lease.is_frozen and self._lease.paused:
+            return FROZEN
+        if self._lease.is_frozen:
+            return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
+        if self._pong is None or self.holding:
+            return ""
+        received, pong = self._pong
+        if time.monotonic() - received > SILENT_S * timeouts.factor():
+            return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
+        if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
+            return f"it waits for input: {CUT_OFF}"
+        return ""
+
+    async def _enforce_limits(self) -> None:
+        reported: list[str] = []
+        while self.host_cgroups is not None and not self.holding:
+            if self._moving is None and (failures := self.host_cgroups.enforce()) != reported:
+                reported = failures
+                if failures:
+                    why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
+                    about = {"pid": self.facts.pid, "comm": self.facts.comm, "home": self.home.name}
+                    await self.watchers.event(t=time.time(), kind="limits", outcome="failed", reason=why, **about)
+            await asyncio.sleep(1)
+
+    def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
+        """Kill the guest when the connection to home's file server is lost. Runs in a thread, because the event loop may block on a
+        file.
+        """
+        self._kept.wait()
+        if not files.wait_down(self._unwatch):
+            os.close(self._unwatch)
+            return
+        while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
+            time.sleep(0.05)  # the move may still succeed
+        if not (self.over.is_set() or self.holding):
+            self._without_files = True
+            self.prepared.cell.begin_kill()
+            files.release()
+            loop.call_soon_threadsafe(lambda: self._tasks.spawn(self._end_without_files()))
+
+    async def _end_without_files(self) -> None:
+        if self._moving is not None:
+            self._moving.cancel("home's files cannot be reached any more")
+        log.error("home's files cannot be reached any more; killing the guest")
+        await self._report_lost(f"the connection of {self.node.name} to the files of {self.home.name} has ended")
