@@ -25,7 +25,7 @@ SOURCES = {
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "barrier", "behind", "busy_poll", "cache", "confine", "fuse")),
-        *(f"relay/{f}.c" for f in ("resume", "stream", "tunnel", "watchdog")),
+        *(f"relay/{f}.c" for f in ("resume", "stream", "transfer", "tunnel", "watchdog")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),
     ),
 }

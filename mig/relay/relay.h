@@ -66,15 +66,19 @@ extern SSL_CTX *context;
 extern struct conn *all;
 extern int control; /* the socket to the owner; -1 once that has closed it */
 
-int would_block(void);
-int owner_closed(struct conn *c);
+/* relay.c */
 int resize_buffer(struct buffer *b, size_t size);
 void add(int fd, struct conn *c);     /* add fd to the epoll set */
-void hand_over(int fd, struct conn *c); /* assign fd in the epoll set to another connection */
+void hand_over(int fd, struct conn *c); /* update the connection and the events of fd in the epoll set */
 void forget(int fd);
+long now_ms(void);
+
+/* transfer.c */
+int would_block(void);
+int owner_closed(struct conn *c);
+int own_timeout(struct conn *c);
 void report_handshake(struct conn *c, int what, const char *text);
 void pump(struct conn *c);
-long now_ms(void);
 
 /* barrier.c */
 void barrier_connect(int fd);       /* take ownership of the socket to the file server */

@@ -1,0 +1,257 @@
+/* transfer: moves the data of one connection between its plaintext side and TLS, as far as that is possible without blocking. */
+#include "relay.h"
+#include "fuse.h"
+#include <errno.h>
+#include <openssl/err.h>
+#include <openssl/x509.h>
+#include <poll.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+enum { FUSE_HEADER = 16, ROUNDS = 4 };
+
+/* Send the handshake report. It is the first write to the owner's socket, so there is buffer space. */
+void report_handshake(struct conn *c, int what, const char *text)
+{
+	unsigned char h[HEADER] = {what};
+	X509 *cert = what == PROVED ? SSL_get0_peer_certificate(c->ssl) : NULL;
+	unsigned int n = DIGEST;
+	if (cert)
+		X509_digest(cert, EVP_sha256(), h + 1, &n);
+	snprintf((char *)h + 1 + DIGEST, TEXT, "%s", text);
+	if (send(c->plain, h, sizeof h, MSG_NOSIGNAL) != sizeof h)
+		c->plain_gone = 1;
+}
+
+static int handshake(struct conn *c)
+{
+	char text[TEXT];
+	int r = tls_handshake(c);
+	if (!r)
+		return 0;
+	c->handshake_done = 1;
+	if (r > 0) {
+		if (!lasting_negotiated(c))
+			report_handshake(c, PROVED, SSL_get_cipher(c->ssl));
+		return 1;
+	}
+	int saved = errno;
+	unsigned long e = ERR_get_error();
+	const char *reason = e ? ERR_reason_error_string(e) : NULL;
+	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
+	snprintf(text, sizeof text, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
+	report_handshake(c, !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(c->ssl)) ? HUNG_UP : SILENT, text);
+	free(c->lasting);
+	c->lasting = NULL;
+	c->tls_end = c->broken = 1;
+	return 1;
+}
+
+int would_block(void)
+{
+	return errno == EAGAIN || errno == EINTR;
+}
+
+static void plain_is_full(struct conn *c, int full)
+{
+	if (c->plain_full != full) {
+		c->plain_full = full;
+		hand_over(c->plain, c);
+	}
+}
+
+/* Return the milliseconds until a FUSE connection has messages of the relay's own to send, or -1. */
+int own_timeout(struct conn *c)
+{
+	int pin = cache_timeout(c), queued = behind_timeout(c);
+	return behind_excludes(c) ? -1 : pin < 0 || (queued >= 0 && queued < pin) ? queued : pin;
+}
+
+/* Read plaintext from the owner's side into the up buffer. */
+static int read_plain(struct conn *c)
+{
+	struct buffer *b = &c->up;
+	unsigned char *to = b->data;
+	size_t room = b->size;
+	if ((!c->plain_in && own_timeout(c)) || behind_excludes(c) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
+		return 0;
+	if (c->lasting)
+		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
+	size_t own = behind_overdue(c, to, room);
+	if (!own)
+		own = cache_overdue(c, to);
+	ssize_t n = own ? (ssize_t)own : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
+	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
+		c->plain_in = 0;
+	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = behind_request(c, to, n))))
+		return 1;
+	if (n > 0 && c->lasting)
+		lasting_taken(c, n);
+	else if (n > 0)
+		b->from = 0, b->to = n;
+	else if (n < 0 && c->fuse && errno == ENOENT)
+		return 1; /* the request was interrupted before it was read; of packets: none was of use */
+	else if (n == 0 || !would_block())
+		c->plain_end = 1;
+	else
+		return 0;
+	barrier_input(c);
+	behind_output(c);
+	return 1;
+}
+
+static int upwards(struct conn *c)
+{
+	struct buffer *b = &c->up;
+	int moved = read_plain(c);
+	if (c->lasting)
+		moved |= lasting_send(c);
+	else if (!c->broken && tls_flush(c) < 0)
+		c->broken = moved = 1;
+	while (!c->lasting && b->from < b->to && !c->broken && !c->ticket) {
+		int n = tls_write(c, b->data + b->from, b->to - b->from);
+		if (!n)
+			break;
+		moved = 1;
+		if (n < 0)
+			c->broken = 1;
+		else
+			b->from += n;
+	}
+	tunnel_report(c, REPORT_EVERY);
+	if (c->broken)
+		b->from = b->to;
+	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || (!c->ticket && tls_close(c)))) {
+		shutdown(c->tcp, SHUT_WR);
+		c->tls_eof_sent = moved = 1;
+	}
+	return moved;
+}
+
+/* Write complete replies to /dev/fuse, which takes one message per write. */
+static int answer_fuse(struct conn *c)
+{
+	struct buffer *b = &c->back;
+	int moved = 0;
+	while (b->to - b->from >= FUSE_HEADER) {
+		uint32_t length;
+		memcpy(&length, b->data + b->from, sizeof length);
+		if (length < FUSE_HEADER || length > b->size) {
+			c->tls_end = c->broken = c->plain_gone = moved = 1; /* not our protocol */
+			break;
+		}
+		if (b->to - b->from < length)
+			break;
+		size_t for_kernel = behind_reply(c, b->data + b->from, length);
+		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
+		if (for_kernel && write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
+			c->plain_end = c->plain_gone = moved = 1;
+			break;
+		}
+		b->from += length;
+		moved = 1;
+	}
+	if (b->from) {
+		memmove(b->data, b->data + b->from, b->to - b->from);
+		b->to -= b->from, b->from = 0;
+	}
+	return moved;
+}
+
+static int downwards(struct conn *c)
+{
+	struct buffer *b = &c->back;
+	int moved = 0;
+	if (b->from == b->to)
+		b->from = b->to = 0;
+	if (c->lasting)
+		moved = lasting_receive(c);
+	while (!c->lasting && b->to < b->size && b->from == 0 && !c->tls_end && tls_in(c)) {
+		int n = tls_read(c, b->data + b->to, b->size - b->to);
+		if (!n)
+			break;
+		moved = 1;
+		if (n > 0) {
+			b->to += n;
+			continue;
+		}
+		c->tls_end = 1;
+		if (n != TLS_CLOSED)
+			c->broken = 1;
+	}
+	if (c->fuse && !c->plain_gone)
+		moved |= c->fuse > FUSE ? tunnel_answer(c) : answer_fuse(c);
+	while (b->from < b->to && !c->plain_gone && !c->fuse) {
+		ssize_t n = send(c->plain, b->data + b->from, b->to - b->from, MSG_NOSIGNAL);
+		if (n > 0) {
+			b->from += n;
+			moved = 1;
+			continue;
+		}
+		if (would_block())
+			plain_is_full(c, 1);
+		else
+			c->plain_gone = moved = 1;
+		break;
+	}
+	if (c->plain_gone)
+		b->from = b->to;
+	if (c->plain_full && b->from == b->to)
+		plain_is_full(c, 0);
+	if (c->tls_end && (b->from == b->to || c->fuse) && !c->plain_eof_sent) {
+		if (c->fuse)
+			c->dead = 1; /* pending requests fail once no process holds the device */
+		else
+			shutdown(c->plain, SHUT_WR);
+		c->plain_eof_sent = moved = 1;
+	}
+	return moved;
+}
+
+/* Return whether the owner has closed its socket, rather than only shut down writing. */
+int owner_closed(struct conn *c)
+{
+	if (c->fuse)
+		return 0;
+	struct pollfd p = {.fd = c->plain};
+	return poll(&p, 1, 0) == 1 && p.revents & (POLLHUP | POLLERR);
+}
+
+void pump(struct conn *c)
+{
+	int moved = 1;
+	if (c->plain < 0 || lasting_resumes(c)) {
+		lasting_reconnect(c);
+		return;
+	}
+	/* bounded, so that a request on one connection does not wait behind a flood on another */
+	for (int i = 0; moved && i < ROUNDS; i++) {
+		if (!c->handshake_done) {
+			if (owner_closed(c)) { /* the owner has timed out */
+				c->dead = 1;
+				return;
+			}
+			moved = handshake(c);
+			if (lasting_resumes(c)) {
+				lasting_reconnect(c);
+				return;
+			}
+			continue;
+		}
+		moved = downwards(c);
+		moved |= upwards(c);
+		if (c->fuse > FUSE && !c->plain_end && !c->tls_end && !c->broken)
+			moved = moved && (c->plain_in || tls_in(c));
+		if (c->fuse && c->plain_end)
+			c->dead = 1; /* unmounted */
+		/* finished in both directions, or the owner is gone, or the connection is broken */
+		if (c->tls_eof_sent && (c->plain_eof_sent || c->plain_gone || owner_closed(c)) && (!c->lasting || c->broken || lasting_settled(c)))
+			c->dead = 1;
+		if (c->broken && c->tls_end && c->plain_eof_sent)
+			c->dead = 1;
+		if (c->dead)
+			return;
+	}
+	c->again = moved;
+}
