@@ -1,4 +1,4 @@
-"""The building blocks of all channels: a framed connection, a descriptor that is read, and a descriptor that is written.
+"""The building blocks of all channels: a descriptor that is read, and a descriptor that is written.
 
 Everything runs in callbacks of the asyncio loop, not in tasks, so nothing can be cancelled between reading a byte and forwarding it.
 Descriptors must be non-blocking and must have their own open file description (see :func:`reopen`): setting O_NONBLOCK on a description
@@ -11,12 +11,11 @@ import asyncio
 import errno
 import os
 import select
-import socket
 import time
 from collections.abc import Callable
 
 from mig.channels.byte_queue import ByteQueue
-from mig.channels.frames import MAX_PAYLOAD, Decoder, Frame, FrameError, Kind, header, number
+from mig.channels.frames import MAX_PAYLOAD
 
 WINDOW = 256 << 10
 """The flow control window of a guest's input pipe or socket: bytes that may be in flight or buffered at the receiver. A larger window helps
@@ -24,10 +23,6 @@ a fast writer on a high-latency link, but costs memory, and buffered input is lo
 """
 OUTPUT_WINDOW = 1 << 20
 """The flow control window of a pipe that the guest writes."""
-BATCH, BATCH_DELAY = 128 << 10, 0.001
-"""Bulk data is sent in batches of this many bytes, or after this many seconds. A batch must fit into the three quarters of a window that
-the receiver grants without delay.
-"""
 _READS = 8  # per wakeup, so that one fast writer does not starve the loop
 _REFILL_S = 20e-6
 """A pause in which a fast writer fills its pipe; in epoll, each of its writes would wake us. The loop's timers are too coarse for this."""
@@ -39,160 +34,6 @@ def reopen(fd: int, flags: int) -> int:
     Raises ``OSError``: ``ENXIO`` for the write end of a pipe without readers, ``EIO`` for a terminal that was hung up.
     """
     return os.open(f"/proc/self/fd/{fd}", flags | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC)
-
-
-class Link:
-    """A connected socket that carries frames in order. Unsent frames are buffered, so callers must stay within the peer's credit.
-
-    ``on_frame`` receives every frame except ACK. ``on_lost`` is called once if the peer disconnects or violates the protocol, but not
-    after :meth:`close`.
-    """
-
-    def __init__(self, sock: socket.socket, on_frame: Callable[[Frame], None], on_lost: Callable[[Exception], None]) -> None:
-        sock.setblocking(False)
-        self._sock = sock
-        self._fd = sock.fileno()
-        self._on_frame, self._on_lost = on_frame, on_lost
-        self._decoder = Decoder()
-        self._out = ByteQueue()
-        self._blocked = False  # waiting for the socket to become writable
-        self._batch = ByteQueue()
-        self._batch_timer: asyncio.TimerHandle | None = None
-        self._burst, self._burst_at = 0, 0.0  # bytes streamed without a pause of BATCH_DELAY, and when the last of them came
-        self._serial = 0
-        self._waiting: dict[int, asyncio.Future[None]] = {}
-        self._loop = asyncio.get_running_loop()
-        self.open = True
-
-    def start(self) -> None:
-        """Start receiving frames; until then they wait in the socket."""
-        if self.open:
-            self._loop.add_reader(self._fd, self._readable)
-
-    def send(self, kind: Kind, payload: bytes = b"") -> None:
-        """Queue one frame; nothing happens on a link that is lost or closed."""
-        if self.open:
-            self._frame_batch()
-            self._queue(kind, payload)
-            self._send_queued()
-
-    def stream(self, data: bytes) -> None:
-        """Send bytes of a stream as DATA frames, whose boundaries carry no meaning.
-
-        Each send wakes three more processes, so once a burst exceeds :data:`BATCH`, its data is batched. Any other frame flushes the batch.
-        """
-        if not self.open:
-            return
-        now = self._loop.time()
-        if now - self._burst_at > BATCH_DELAY and not self._batch.size:
-            self._burst = 0
-        self._burst, self._burst_at = self._burst + len(data), now
-        self._batch.append(data)
-        if self._burst <= BATCH or self._batch.size >= BATCH:
-            self._send_batch()
-        elif self._batch_timer is None:
-            self._batch_timer = self._loop.call_later(BATCH_DELAY, self._on_batch_timer)
-
-    def is_batching(self) -> bool:
-        """Return whether :meth:`stream` holds back data."""
-        return self._batch.size > 0
-
-    async def request(self, kind: Kind) -> None:
-        """Send STOP, FIN or SYNC and wait for the peer's ACK; raises ``ConnectionError`` when the link is or gets lost."""
-        if not self.open:
-            raise ConnectionResetError(errno.ECONNRESET, "the channel's connection is gone")
-        self._serial += 1
-        serial, done = self._serial, self._loop.create_future()
-        self._waiting[serial] = done
-        try:
-            self.send(kind, number(serial))
-            await done
-        finally:
-            del self._waiting[serial]
-
-    def close(self) -> None:
-        """Close the connection; idempotent.  Frames that the kernel has not taken yet are dropped: wait for an ACK where it matters."""
-        if not self.open:
-            return
-        self.open = False
-        if self._batch_timer is not None:
-            self._batch_timer.cancel()
-        self._loop.remove_reader(self._fd)
-        self._loop.remove_writer(self._fd)
-        self._sock.close()
-        for f in self._waiting.values():
-            if not f.done():
-                f.set_exception(ConnectionAbortedError(errno.ECONNABORTED, "the channel was closed"))
-
-    def _lose(self, e: Exception) -> None:
-        if self.open:
-            self.close()
-            self._on_lost(e)
-
-    def _queue(self, kind: Kind, payload: bytes) -> None:
-        self._out.append(header(kind, len(payload)))
-        self._out.append(payload)
-
-    def _frame_batch(self) -> None:
-        while self._batch.size:
-            self._queue(Kind.DATA, self._batch.take(MAX_PAYLOAD))
-
-    def _send_batch(self) -> None:
-        self._frame_batch()
-        self._send_queued()
-
-    def _on_batch_timer(self) -> None:
-        self._batch_timer = None
-        self._send_batch()
-
-    def _send_queued(self) -> None:
-        if not self._blocked:
-            self._flush()
-
-    def _flush(self) -> None:
-        try:
-            while self._out.size:
-                n = self._sock.sendmsg(self._out.vector())
-                self._out.drop(n)
-        except BlockingIOError:
-            if not self._blocked:
-                self._blocked = True
-                self._loop.add_writer(self._fd, self._flush)
-            return
-        except OSError as e:
-            # Deferred, because the caller of send() may be in the middle of changing its own state.
-            self._out.clear()
-            self._loop.call_soon(self._lose, e)
-        if self._blocked:
-            self._blocked = False
-            self._loop.remove_writer(self._fd)
-
-    def _readable(self) -> None:
-        try:
-            n = self._sock.recv_into(self._decoder.space())
-            if not n:
-                raise ConnectionResetError(errno.ECONNRESET, "the channel's peer has closed the connection")
-            frames = self._decoder.received(n)
-        except (BlockingIOError, InterruptedError):
-            return
-        except OSError as e:
-            self._lose(e)
-            return
-        for frame in frames:
-            if not self.open:  # closed by the handler of the frame before
-                return
-            try:
-                self._handle(frame)
-            except FrameError as e:
-                self._lose(e)
-
-    def _handle(self, frame: Frame) -> None:
-        if frame.kind is not Kind.ACK:
-            self._on_frame(frame)
-            return
-        f = self._waiting.get(frame.number)
-        if f is not None and not f.done():
-            f.set_result(None)
 
 
 class Source:
@@ -212,13 +53,23 @@ class Source:
         self._watching = False
         self.open = True
 
+    @property
+    def credit(self) -> int:
+        """Bytes that may still be read; negative after :meth:`take_all`."""
+        return self._credit
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether :meth:`pause` is in effect."""
+        return self._paused
+
     def allow(self, n: int) -> None:
         """Add ``n`` bytes of credit."""
         self._credit += n
         self._watch()
 
     def set_credit(self, n: int) -> None:
-        """Reset the credit to ``n`` bytes, for a new receiver."""
+        """Reset the credit to ``n`` bytes."""
         self._credit = n
         self._watch()
 

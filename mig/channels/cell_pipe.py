@@ -10,10 +10,11 @@ import socket
 from collections.abc import Callable, Iterable
 
 from mig.channels import demand
-from mig.channels.base import WINDOW, HangupWatch, Link, Sink, Source
-from mig.channels.flow_control import Allowance
+from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink, Source
+from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
+from mig.channels.offload import PipeLink
 from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.tty_modes import unread
 
@@ -30,8 +31,8 @@ class CellPipe:
     implies it or a restart reopens it. ``on_lost(error)`` is called when the connection to the home agent is lost.
     """
 
-    def __init__(self, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
-        self._link = Link(sock, self._frame, on_lost)
+    def __init__(self, link: PipeLink, ends: Callable[[], bool]) -> None:
+        self._link = link
         self._ends = ends
         self._withheld: Kind | None = None
 
@@ -78,17 +79,14 @@ class CellPipe:
         """Close everything, at once; idempotent."""
         self._link.close()
 
-    def _frame(self, frame: Frame) -> None:
-        raise NotImplementedError
-
 
 class CellOutput(CellPipe):
     """A pipe that the guest writes; ``fd`` is its reading end."""
 
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
-        super().__init__(sock, ends, on_lost)
+        super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
-        self._source = Source(fd, self._stream, self._end, self._link.is_batching)
+        self._source: Source = Source(fd, self._stream, self._end, self._link.is_batching)
         self._is_synced = True
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
@@ -100,7 +98,7 @@ class CellOutput(CellPipe):
 
     async def drain(self) -> None:
         """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
-        self._take_all()
+        await self._take_all()
         self._is_synced = True
         await self._link.request(Kind.STOP)
 
@@ -121,7 +119,7 @@ class CellOutput(CellPipe):
 
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
-        self._take_all()
+        await self._take_all()
         await self._link.request(Kind.FIN)
 
     def close(self) -> None:
@@ -129,15 +127,18 @@ class CellOutput(CellPipe):
         super().close()
         self._source.close()
 
-    def _take_all(self) -> None:
+    async def _take_all(self) -> None:
+        self._source.pause()
+        await self._link.reclaim()
         if self._source.open:
-            self._source.pause()
+            self._source.pause()  # an overlapping sync may have resumed it
             self._capacity = fcntl.fcntl(self._source.fd, fcntl.F_GETPIPE_SZ)  # the guest may have changed it
             self._source.take_all(self._capacity)
 
     def _stream(self, data: bytes) -> None:
         self._is_synced = False
         self._link.stream(data)
+        self._link.offload_source(self._source)
 
     def _end(self) -> None:
         self._on_close(Kind.EOF)
@@ -165,11 +166,11 @@ class CellInput(CellPipe):
         ends: Callable[[], bool],
         on_lost: Callable[[Exception], None],
     ) -> None:
-        super().__init__(sock, ends, on_lost)
+        self._window = CreditWindow(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)), WINDOW // 4)
+        super().__init__(PipeLink(sock, self._frame, on_lost, WINDOW, self._window.open, self._grant_credit), ends)
         os.set_blocking(fd, False)
         # A reference that is neither a reader nor a writer: through it the pipe can be emptied after we have closed our end of it.
         self._path = os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC)
-        self._allowance = Allowance(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)), WINDOW // 4)
         self._sink = Sink(fd, self._written, self._broken)
         self._watch: HangupWatch | None = None
         self._prefix, self._shared = prefix, shared
@@ -183,9 +184,6 @@ class CellInput(CellPipe):
         """Deliver the prefix, and start accepting input from home."""
         super().start()
         self._watch = HangupWatch(self._sink.fd, self._broken)
-        if not self._shared:
-            self._allowance.open(0)
-        self._allowance.owe(len(self._prefix))
         self._put_back(self._prefix)
 
     async def drain(self) -> None:
@@ -214,9 +212,7 @@ class CellInput(CellPipe):
         if self._reader_gone:
             return b""
         self._withdraw()
-        left = empty_pipe(self._path)
-        self._allowance.owe(len(left))  # credit was given for them when they went into the pipe
-        self._prefix += left + (self._sink.take() if self._sink.open else b"")
+        self._prefix += empty_pipe(self._path) + (self._sink.take() if self._sink.open else b"")
         return self._prefix
 
     def resume(self) -> None:
@@ -254,10 +250,14 @@ class CellInput(CellPipe):
             self._sink.put(prefix)
         if self._eof:
             self._finish_sink()
+        self._grant_credit()
 
-    def _written(self, n: int) -> None:
-        if not self._shared:
-            self._allowance.written(n)
+    def _written(self, _: int) -> None:
+        self._grant_credit()
+
+    def _grant_credit(self) -> None:
+        if not self._shared and not self._link.offload_sink(self._sink, self._window.due):
+            self._window.replenish(len(self._prefix) + self._sink.pending, 0)
 
     def _empty(self) -> bool:
         if not self._sink.open or self._sink.pending or self._preview.shown:
@@ -290,6 +290,7 @@ class CellInput(CellPipe):
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.DATA:
+            self._window.received(len(frame.payload))
             self._sink.put(frame.payload)
             self._gate.delivered()
         elif frame.kind is Kind.EOF:

@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterable
 
 from mig import timeouts
 from mig.channels import demand
-from mig.channels.base import Link, Sink, Source
+from mig.channels.base import Sink, Source
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
+from mig.channels.link import Link
 from mig.channels.tty_modes import (
     PKT_DATA,
     PKT_FLUSHREAD,

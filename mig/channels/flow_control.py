@@ -1,4 +1,4 @@
-"""Credit-based flow control for a guest's output (:class:`CreditWindow`) and input (:class:`Allowance`). No I/O."""
+"""Credit-based flow control for pipes and terminals (:class:`CreditWindow`), and for sockets (:class:`Allowance`). No I/O."""
 
 from __future__ import annotations
 
@@ -14,11 +14,16 @@ class CreditWindow:
 
     def __init__(self, window: int, give: Callable[[int], None], step: int = 1) -> None:
         self._window, self._give, self._step = window, give, step
-        self._due = 0  # credit that was given and not used
-
-    def open(self) -> None:
-        """Start over with a new sender, which has no credit."""
         self._due = 0
+
+    @property
+    def due(self) -> int:
+        """The credit that was granted and whose bytes have not arrived."""
+        return self._due
+
+    def open(self, due: int = 0) -> None:
+        """Start over with a sender that has ``due`` bytes of credit."""
+        self._due = due
 
     def received(self, n: int) -> None:
         """Account for ``n`` received bytes."""

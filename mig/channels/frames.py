@@ -82,6 +82,11 @@ class Decoder:
         self._buffer = memoryview(mmap.mmap(-1, _BUFFER, flags=mmap.MAP_PRIVATE))  # only the pages that get used take memory
         self._filled = 0
 
+    @property
+    def has_partial_frame(self) -> bool:
+        """Whether the beginning of a frame has been received without its end."""
+        return self._filled > 0
+
     def space(self) -> memoryview:
         """Return the free part of the buffer, into which the caller receives before it calls :meth:`received`."""
         return self._buffer[self._filled :]

@@ -6,10 +6,11 @@ import os
 import socket
 from collections.abc import Callable
 
-from mig.channels.base import DemandedSource, Link, Source, reopen
+from mig.channels.base import WINDOW, DemandedSource, Source, reopen
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind
 from mig.channels.home_end import HomePipe, placeholder_pipe
 from mig.channels.input_replay import InputLog
+from mig.channels.offload import PipeLink
 from mig.channels.preview import HomePreview
 
 
@@ -37,12 +38,15 @@ class HomeInput(HomePipe):
         """Start forwarding input to the new cell whose keeper is behind ``sock``."""
         self.detach()
         self._gone.clear()
-        self._link = Link(sock, self._frame, self._lost)
+        self._link = PipeLink(sock, self._frame, self._lost, WINDOW, self._set_credit)
         self._link.start()
         self._credit, self._eof_sent = 0, False
-        if isinstance(self._source, Source) and self._source.open:
-            self._source.set_credit(0)
+        self._set_credit(0)
         self._resume_input()
+
+    def _set_credit(self, n: int) -> None:
+        if isinstance(self._source, Source) and self._source.open:
+            self._source.set_credit(n)
 
     async def hold(self) -> None:
         """Stop forwarding input, and wait until all forwarded input has reached the keeper."""
@@ -135,8 +139,7 @@ class HomeInput(HomePipe):
             if isinstance(self._source, DemandedSource):
                 self._send(Kind.WANT)
         else:
-            if isinstance(self._source, Source) and self._source.open:
-                self._source.set_credit(self._credit)
+            self._set_credit(self._credit)
             self._forget_all()
             self._resume_input()
 
@@ -158,6 +161,8 @@ class HomeInput(HomePipe):
             self._log.add(data)
         if self._link is not None and isinstance(self._source, Source):
             self._link.stream(data)
+            if self._log is None:
+                self._link.offload_source(self._source)
         else:
             self._send(Kind.DATA, data)  # the guest waits for exactly this
 

@@ -8,10 +8,11 @@ import os
 import socket
 from collections.abc import Callable
 
-from mig.channels.base import OUTPUT_WINDOW, HangupWatch, Link, Sink, reopen
+from mig.channels.base import OUTPUT_WINDOW, HangupWatch, Sink, reopen
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_end import HomePipe, placeholder_pipe
+from mig.channels.offload import PipeLink
 from mig.channels.output_dedup import OutputDedup
 
 
@@ -47,6 +48,8 @@ class HomeOutput(HomePipe):
     @property
     def idle(self) -> bool:
         """Whether no output is buffered or remains to be repeated."""
+        if self._link is not None and self._link.is_offloaded:
+            return False
         return not self._left and (self._sink is None or not self._sink.pending)
 
     def attach(self, sock: socket.socket) -> None:
@@ -140,6 +143,9 @@ class HomeOutput(HomePipe):
             self._grant_credit()
 
     def _grant_credit(self) -> None:
+        link, sink = self._link, self._sink
+        if link is not None and sink is not None and self._dedup is None and link.offload_sink(sink, self._window.due):
+            return
         self._window.replenish(self._sink.pending if self._sink is not None else 0, self._left)
 
     def _switch(self) -> None:
@@ -149,7 +155,7 @@ class HomeOutput(HomePipe):
             self._link.close()
         self._over = False
         self._gone.clear()
-        self._link = Link(self._next.pop(0), self._frame, self._lost)
+        self._link = PipeLink(self._next.pop(0), self._frame, self._lost, OUTPUT_WINDOW, self._window.open, self._grant_credit)
         self._link.start()
         self._window.open()
         self._resume_output()

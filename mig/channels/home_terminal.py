@@ -17,10 +17,11 @@ import socket
 from collections.abc import Callable
 
 from mig.channels import terminal_readers as readers
-from mig.channels.base import DemandedSource, Link
+from mig.channels.base import DemandedSource
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_screen import Screen
+from mig.channels.link import Link
 from mig.channels.terminal_replay import TerminalReplay, Typed
 from mig.channels.tty_modes import (
     Modes,

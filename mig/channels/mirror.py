@@ -16,10 +16,11 @@ import socket
 from collections.abc import Callable
 from typing import NamedTuple
 
-from mig.channels.base import HangupWatch, Link, reopen
+from mig.channels.base import HangupWatch, reopen
 from mig.channels.cell_pipe import CellPipe
 from mig.channels.frames import Frame, FrameError, Kind
 from mig.channels.home_end import HomePipe, nothing
+from mig.channels.link import Link
 from mig.channels.preview import empty_pipe
 from mig.channels.tty_modes import unread
 from mig.kernel import libc

@@ -18,9 +18,10 @@ import termios
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from mig.channels.base import WINDOW, HangupWatch, Link
+from mig.channels.base import WINDOW, HangupWatch
 from mig.channels.flow_control import Allowance
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
+from mig.channels.link import Link
 from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)

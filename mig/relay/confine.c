@@ -1,7 +1,8 @@
 /* confine: the relay gives up all privileges before it reads from the network.
  *
  * It runs under an id that no account has, so that no unprivileged process may signal or trace it, without groups and capabilities.  A seccomp
- * filter leaves it the descriptors that its owner sends, and new TCP connections (resume.c): it opens no file and starts no process.
+ * filter leaves it the descriptors that its owner sends, new TCP connections (resume.c) and threads (pipe_thread.c): it opens no
+ * file and starts no process.
  */
 #include "relay.h"
 #include <errno.h>
@@ -10,6 +11,7 @@
 #include <linux/capability.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <sched.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -42,7 +44,11 @@ static int drop_capabilities(void)
 #define IS(value, yes, no) BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, value, yes, no)
 #define PASS BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)
 #define FAIL BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EPERM) /* not fatal: a library may try something that it can do without */
+#define ABSENT BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | ENOSYS)
 #define ALLOW(call) IS(SYS_##call, 0, 1), PASS
+
+/* The flags of pthread_create. */
+enum { THREAD = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM | CLONE_SETTLS | CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID };
 
 static int filter_system_calls(void)
 {
@@ -51,13 +57,16 @@ static int filter_system_calls(void)
 #endif
 	static struct sock_filter rules[] = {
 		LOAD(arch), IS(AUDIT_ARCH_X86_64, 1, 0), FAIL, LOAD(nr),
-		ALLOW(read), ALLOW(write), ALLOW(writev), ALLOW(pread64), ALLOW(close), ALLOW(fcntl),
+		ALLOW(read), ALLOW(readv), ALLOW(write), ALLOW(writev), ALLOW(pread64), ALLOW(close), ALLOW(fcntl),
 		ALLOW(sendto), ALLOW(sendmsg), ALLOW(sendmmsg), ALLOW(recvfrom), ALLOW(recvmsg), ALLOW(recvmmsg),
 		ALLOW(connect), ALLOW(shutdown), ALLOW(getsockopt), ALLOW(setsockopt), ALLOW(getpeername),
 		ALLOW(epoll_create1), ALLOW(epoll_ctl), ALLOW(epoll_wait), ALLOW(epoll_pwait), ALLOW(poll), ALLOW(ppoll), ALLOW(sched_yield),
 		ALLOW(brk), ALLOW(mmap), ALLOW(mremap), ALLOW(munmap), ALLOW(madvise), ALLOW(futex),
 		ALLOW(getrandom), ALLOW(getpid), ALLOW(gettid), ALLOW(clock_gettime), ALLOW(gettimeofday), ALLOW(time),
 		ALLOW(rt_sigprocmask), ALLOW(rt_sigreturn), ALLOW(restart_syscall), ALLOW(exit), ALLOW(exit_group),
+		ALLOW(eventfd2), ALLOW(close_range), ALLOW(mprotect), ALLOW(set_robust_list), ALLOW(rseq), /* for pipe_thread.c */
+		IS(SYS_clone3, 0, 1), ABSENT, /* a filter cannot see its flags; glibc falls back to clone */
+		IS(SYS_clone, 0, 4), LOAD(args[0]), IS(THREAD, 1, 0), FAIL, PASS,
 		IS(SYS_socket, 1, 0), FAIL,
 		LOAD(args[0]), IS(AF_INET, 2, 0), IS(AF_INET6, 1, 0), FAIL,
 		LOAD(args[1]), IS(SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 1, 0), FAIL,

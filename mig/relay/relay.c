@@ -19,6 +19,7 @@
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
  *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
+ *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
@@ -57,6 +58,7 @@ struct order {
 
 enum { DESCRIPTORS = 4 };
 enum { BARRIER_EVENT = 1 }; /* the epoll data of the barrier's socket; 0 is the control socket's, and all others point to a connection */
+enum { PLAIN_EVENT = 1, OFFLOAD_EVENT = 2 }; /* flags in such a pointer */
 
 SSL_CTX *context;
 struct conn *all;
@@ -113,7 +115,7 @@ static void watch(int how, int fd, struct conn *c)
 {
 	int plain = fd == c->plain;
 	uint32_t room = !plain || c->plain_full ? EPOLLOUT : 0;
-	struct epoll_event e = {.events = EPOLLIN | EPOLLRDHUP | EPOLLET | room, .data.u64 = (uintptr_t)c | plain};
+	struct epoll_event e = {.events = EPOLLIN | EPOLLRDHUP | EPOLLET | room, .data.u64 = (uintptr_t)c | (plain ? PLAIN_EVENT : 0)};
 	if (epoll_ctl(epoll, how, fd, &e))
 		die("epoll_ctl");
 }
@@ -126,6 +128,13 @@ void add(int fd, struct conn *c)
 void hand_over(int fd, struct conn *c)
 {
 	watch(EPOLL_CTL_MOD, fd, c);
+}
+
+void add_offload(int fd, struct conn *c)
+{
+	struct epoll_event e = {.events = EPOLLIN | EPOLLRDHUP | EPOLLET, .data.u64 = (uintptr_t)c | OFFLOAD_EVENT};
+	if (epoll_ctl(epoll, EPOLL_CTL_ADD, fd, &e))
+		die("epoll_ctl");
 }
 
 /* Remove fd from the epoll set. Closing is not enough if another process holds the same open file description. */
@@ -160,6 +169,7 @@ static void reap_closed(void)
 		tls_free(c);
 		tunnel_close(c);
 		cache_detach(c);
+		offload_free(c);
 		for (int i = 0; i < 2; i++) {
 			int fd = i ? c->tcp : c->plain;
 			if (fd >= 0) {
@@ -255,7 +265,10 @@ static int handle_command(void)
 {
 	struct {
 		struct order order;
-		struct sockaddr_storage address;
+		union {
+			struct sockaddr_storage address;
+			struct offload_order offload;
+		};
 	} got;
 	union {
 		struct cmsghdr align;
@@ -306,6 +319,12 @@ static int handle_command(void)
 	}
 	if (order.what == 'P' || order.what == 'R') {
 		pause_packets(find_conn(order.number), order.what == 'P', fds[0]);
+		return 1;
+	}
+	if (order.what == 'I') {
+		while (given < 3) /* EMFILE */
+			fds[given++] = -1;
+		offload_start(find_conn(order.number), &got.offload, fds);
 		return 1;
 	}
 	if (order.what == 'E') {
@@ -390,6 +409,19 @@ long now_ms(void)
 	return t.tv_sec * 1000L + t.tv_nsec / 1000000;
 }
 
+static void note_event(struct conn *c, const struct epoll_event *e)
+{
+	int hangup = e->events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR), *in = e->data.u64 & PLAIN_EVENT ? &c->plain_in : &c->tcp_in;
+	if (e->data.u64 & OFFLOAD_EVENT) {
+		if (hangup)
+			offload_stop(c);
+	} else if (hangup) {
+		*in = LAST;
+	} else if (e->events & EPOLLIN && !*in) {
+		*in = PERHAPS;
+	}
+}
+
 static void serve(void)
 {
 	long looked = now_ms(), soon = LOOK_MS;
@@ -411,13 +443,9 @@ static void serve(void)
 				barrier_receive();
 				continue;
 			}
-			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)1);
+			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)(PLAIN_EVENT | OFFLOAD_EVENT));
 			if (c && !c->dead) {
-				int *in = events[i].data.u64 & 1 ? &c->plain_in : &c->tcp_in;
-				if (events[i].events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR))
-					*in = LAST;
-				else if (events[i].events & EPOLLIN && !*in)
-					*in = PERHAPS;
+				note_event(c, &events[i]);
 				pump(c);
 				if (c->fuse > FUSE)
 					busy_poll_packet();

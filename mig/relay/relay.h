@@ -28,6 +28,7 @@ struct buffer {
 
 struct cache;
 struct lasting;
+struct offload;
 
 struct conn {
 	uint64_t number;
@@ -58,6 +59,7 @@ struct conn {
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
 	struct cache *cache;      /* FUSE: the replies that may be repeated, shared by the mount's connections; otherwise NULL */
+	struct offload *offload;  /* the pipe that is copied for the owner at the moment; otherwise NULL */
 	struct conn *replaces;     /* for a reconnection attempt: the connection to resume */
 	struct conn *next;
 };
@@ -70,6 +72,7 @@ extern int control; /* the socket to the owner; -1 once that has closed it */
 int resize_buffer(struct buffer *b, size_t size);
 void add(int fd, struct conn *c);     /* add fd to the epoll set */
 void hand_over(int fd, struct conn *c); /* update the connection and the events of fd in the epoll set */
+void add_offload(int fd, struct conn *c); /* as add; a hangup of fd calls offload_stop */
 void forget(int fd);
 long now_ms(void);
 
@@ -78,7 +81,24 @@ int would_block(void);
 int owner_closed(struct conn *c);
 int own_timeout(struct conn *c);
 void report_handshake(struct conn *c, int what, const char *text);
+size_t plain_space(struct conn *c, unsigned char **to); /* where the next data from the peer goes, and how much fits; 0: not now */
+void plain_received(struct conn *c, size_t n);          /* n bytes were stored there */
 void pump(struct conn *c);
+
+/* offload.c */
+struct offload_order {
+	int64_t credit;  /* bytes that the sender may still send; negative after a drain */
+	uint32_t window; /* the channel's flow control window */
+	uint32_t sends;  /* whether the pipe is read, rather than written */
+};
+void offload_start(struct conn *c, const struct offload_order *order, const int fds[3]); /* takes ownership of fds; c may be NULL */
+void offload_stop(struct conn *c);                                   /* begin to hand the pipe back */
+void offload_free(struct conn *c);                                   /* end at once, without a report */
+size_t offload_space(struct conn *c, unsigned char **to);            /* as plain_space */
+void offload_received(struct conn *c, size_t n);                     /* as plain_received */
+int offload_advance(struct conn *c);                                 /* call after receiving; returns 1 if the offload has ended */
+int offload_has_frames(const struct conn *c);                        /* whether offload_frames has something */
+size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes frames for the peer, and returns their length */
 
 /* barrier.c */
 void barrier_connect(int fd);       /* take ownership of the socket to the file server */

@@ -311,15 +311,13 @@ static int take_part(struct conn *c)
 int lasting_receive(struct conn *c)
 {
 	struct lasting *l = c->lasting;
-	struct buffer *b = &c->back;
 	int moved = 0;
 	while (!l->over && !l->torn && tls_in(c)) {
 		unsigned char *to = l->part + l->have;
 		size_t room = l->want - l->have;
 		if (l->left_in) {
-			if (b->from || b->to == b->size)
+			if (!(room = plain_space(c, &to)))
 				break;
-			to = b->data + b->to, room = b->size - b->to;
 			if (room > l->left_in)
 				room = l->left_in;
 		}
@@ -330,7 +328,8 @@ int lasting_receive(struct conn *c)
 			break;
 		moved = 1;
 		if (l->left_in) {
-			b->to += n, l->left_in -= n, l->got += n;
+			plain_received(c, n);
+			l->left_in -= n, l->got += n;
 			continue;
 		}
 		l->have += n;

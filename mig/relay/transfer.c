@@ -74,11 +74,13 @@ static int read_plain(struct conn *c)
 	struct buffer *b = &c->up;
 	unsigned char *to = b->data;
 	size_t room = b->size;
-	if ((!c->plain_in && own_timeout(c)) || behind_excludes(c) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
+	if (!c->plain_in && own_timeout(c) && !offload_has_frames(c))
+		return 0;
+	if (behind_excludes(c) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
 		return 0;
 	if (c->lasting)
 		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
-	size_t own = behind_overdue(c, to, room);
+	size_t own = c->offload && !c->plain_in ? offload_frames(c, to, room) : behind_overdue(c, to, room); /* the owner's frames go first */
 	if (!own)
 		own = cache_overdue(c, to);
 	ssize_t n = own ? (ssize_t)own : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
@@ -95,7 +97,7 @@ static int read_plain(struct conn *c)
 	else if (n == 0 || !would_block())
 		c->plain_end = 1;
 	else
-		return 0;
+		return offload_has_frames(c);
 	barrier_input(c);
 	behind_output(c);
 	return 1;
@@ -159,27 +161,47 @@ static int answer_fuse(struct conn *c)
 	return moved;
 }
 
+size_t plain_space(struct conn *c, unsigned char **to)
+{
+	if (c->offload)
+		return offload_space(c, to);
+	*to = c->back.data + c->back.to;
+	return c->back.from ? 0 : c->back.size - c->back.to;
+}
+
+void plain_received(struct conn *c, size_t n)
+{
+	if (c->offload)
+		offload_received(c, n);
+	else
+		c->back.to += n;
+}
+
 static int downwards(struct conn *c)
 {
 	struct buffer *b = &c->back;
+	unsigned char *to;
+	size_t room;
 	int moved = 0;
 	if (b->from == b->to)
 		b->from = b->to = 0;
 	if (c->lasting)
 		moved = lasting_receive(c);
-	while (!c->lasting && b->to < b->size && b->from == 0 && !c->tls_end && tls_in(c)) {
-		int n = tls_read(c, b->data + b->to, b->size - b->to);
+	while (!c->lasting && !c->tls_end && tls_in(c) && (room = plain_space(c, &to))) {
+		int n = tls_read(c, to, room);
 		if (!n)
 			break;
 		moved = 1;
 		if (n > 0) {
-			b->to += n;
+			plain_received(c, n);
 			continue;
 		}
 		c->tls_end = 1;
 		if (n != TLS_CLOSED)
 			c->broken = 1;
 	}
+	if (c->offload)
+		moved |= offload_advance(c);
 	if (c->fuse && !c->plain_gone)
 		moved |= c->fuse > FUSE ? tunnel_answer(c) : answer_fuse(c);
 	while (b->from < b->to && !c->plain_gone && !c->fuse) {
@@ -199,7 +221,7 @@ static int downwards(struct conn *c)
 		b->from = b->to;
 	if (c->plain_full && b->from == b->to)
 		plain_is_full(c, 0);
-	if (c->tls_end && (b->from == b->to || c->fuse) && !c->plain_eof_sent) {
+	if (c->tls_end && (b->from == b->to || c->fuse) && !c->offload && !c->plain_eof_sent) {
 		if (c->fuse)
 			c->dead = 1; /* pending requests fail once no process holds the device */
 		else

@@ -40,7 +40,7 @@ HEADER = 1 + _DIGEST + _TEXT
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
-_WRITE_BEHIND, _WRITTEN = b"O", b"E"
+_WRITE_BEHIND, _WRITTEN, _OFFLOAD = b"O", b"E", b"I"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -285,6 +285,22 @@ async def written() -> None:
                 socket.send_fds(_relay.control, [_ORDER.pack(0, _WRITTEN)], [theirs.fileno()])  # atomic: a packet
         ours.setblocking(False)
         await asyncio.get_running_loop().sock_recv(ours, 1)
+
+
+def offload(ours: socket.socket, pipe: int, terms: bytes) -> socket.socket:
+    """Ask the relay to copy between ``pipe`` and the connection ``ours`` (:mod:`mig.channels.offload`). Raises ``OSError``.
+
+    Returns the socket on which the relay reports the end.
+    """
+    report, theirs = socket.socketpair()
+    with contextlib.ExitStack() as on_error, _lock, theirs:
+        on_error.enter_context(report)
+        if _relay is None:
+            raise ConnectionError(errno.ENOTCONN, "the relay has ended")
+        order = _ORDER.pack(_number(ours), _OFFLOAD) + terms
+        socket.send_fds(_relay.control, [order], [theirs.fileno(), ours.fileno(), pipe])  # atomic: a packet
+        on_error.pop_all()
+    return report
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from mig.channels.base import Link
 from mig.channels.frames import Frame, Kind
+from mig.channels.link import Link
 from tests.support.kernel.channels_lab import connection, until
 from tests.support.waiting import PATIENCE
 

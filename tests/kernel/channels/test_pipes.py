@@ -10,9 +10,10 @@ import sys
 
 import pytest
 
-from mig.channels.base import BATCH, OUTPUT_WINDOW
+from mig.channels.base import OUTPUT_WINDOW
 from mig.channels.cell_pipe import cell_pipe
 from mig.channels.home_pipe import home_pipe
+from mig.channels.link import BATCH
 from tests.support.kernel.channels_lab import Reader, cell_end, connection, fill, in_loop, is_broken, until, write_all
 
 
