@@ -25,8 +25,8 @@ SOURCES = {
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "barrier", "behind", "busy_poll", "cache", "confine", "fuse")),
-        *(f"relay/{f}.c" for f in ("offload", "pipe_thread", "resume", "stream", "transfer", "tunnel", "watchdog")),
-        *("relay/relay.h", "relay/fuse.h", "relay/pipe_thread.h", "trust/tls.h"),
+        *(f"relay/{f}.c" for f in ("offload", "pipe_thread", "reconnect", "resume", "stream", "transfer", "tunnel", "watchdog")),
+        *("relay/relay.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "trust/tls.h"),
     ),
 }
 """Maps each file in libexec to its sources in the package ``mig``. Only the ``.c`` files are passed to the compiler."""

@@ -1,7 +1,7 @@
 /* confine: the relay gives up all privileges before it reads from the network.
  *
  * It runs under an id that no account has, so that no unprivileged process may signal or trace it, without groups and capabilities.  A seccomp
- * filter leaves it the descriptors that its owner sends, new TCP connections (resume.c) and threads (pipe_thread.c): it opens no
+ * filter leaves it the descriptors that its owner sends, new TCP connections (reconnect.c) and threads (pipe_thread.c): it opens no
  * file and starts no process.
  */
 #include "relay.h"

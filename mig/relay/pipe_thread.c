@@ -102,8 +102,7 @@ static int64_t read_pipe(struct ring *r)
 		}
 		if (burst <= BURST || at - r->filled >= r->size / STEPS || now >= due)
 			publish(r, &r->filled, at);
-		int has_yielded = yields;
-		yields = n > 0 && n < SHORT && at > r->filled && !has_yielded;
+		yields = !yields && n < SHORT && at > r->filled; /* cheaper than a timer, and enough for a fast writer */
 		if (n >= SHORT)
 			continue;
 		if (at == r->filled) {

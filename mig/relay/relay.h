@@ -171,11 +171,13 @@ void lasting_taken(struct conn *c, size_t n);
 int lasting_send(struct conn *c);
 int lasting_receive(struct conn *c);
 int lasting_settled(struct conn *c);     /* the peer has all that was sent */
+enum { FRAME = 4 };
+
+/* reconnect.c */
 int lasting_resumes(struct conn *c);      /* whether the peer wants to resume an earlier connection */
 void lasting_reconnect(struct conn *c);     /* advance a reconnection, on the client or the server */
 void lasting_check(struct conn *c);
 void lasting_close(struct conn *c);
 int lasting_doubts(struct conn *c, const struct tcp_info *info);
 void lasting_moved(struct conn *c, const struct sockaddr *to, socklen_t size);
-enum { FRAME = 4 };
 #endif
