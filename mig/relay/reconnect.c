@@ -29,6 +29,12 @@ static int resume_on(struct conn *c, struct conn *fresh, uint64_t arrived)
 	return 1;
 }
 
+/* Send the queued control frame as the first data of a connection. Returns 0 on failure. */
+static int send_control(struct conn *c)
+{
+	return tls_write(c, c->lasting->word, c->lasting->word_size) > 0 && tls_flush(c) >= 0;
+}
+
 /* Server: handle a complete R frame. */
 static void answer(struct conn *c)
 {
@@ -53,7 +59,7 @@ static void answer(struct conn *c)
 		return;
 	}
 	queue_control(l, NO, NULL, 0, 0, 0, 0);
-	tls_write(c, l->word, l->word_size);
+	send_control(c);
 	report_handshake(c, FAILED, "it goes on with a connection that is not here");
 	c->dead = 1;
 }
@@ -99,7 +105,7 @@ static void advance_retry(struct conn *retry)
 	if (!l->asked) {
 		l->attempts = ++c->lasting->attempts;
 		queue_control(l, RESUME, c->lasting->id, ID, c->lasting->got, 2, l->attempts);
-		if (tls_write(retry, l->word, l->word_size) <= 0) {
+		if (!send_control(retry)) {
 			give_up(retry);
 			return;
 		}
@@ -237,6 +243,8 @@ void lasting_check(struct conn *c)
 			l->leaving = now;
 		c->dead |= now - l->leaving > LINGER_MS;
 	}
+	if (l->got - l->told >= ACK_WITH_DATA) /* lets the peer free its copy */
+		l->owe = c->again = 1;
 	if (!l->client || !c->handshake_done || c->broken || c->dead)
 		return;
 	if (l->torn && now - l->torn > give_up_ms(c)) {

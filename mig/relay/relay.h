@@ -150,7 +150,7 @@ void tls_move(struct conn *to, struct conn *from); /* the session of one connect
 int tls_handshake(struct conn *c); /* 1: complete; 0: not yet; < 0: failed, see errno and OpenSSL's error queue */
 int tls_in(struct conn *c);        /* whether tls_read may have something */
 int tls_read(struct conn *c, unsigned char *to, size_t room);        /* 0: no data yet; < 0: ended, TLS_CLOSED for a clean shutdown */
-int tls_write(struct conn *c, const unsigned char *data, size_t n);  /* returns the bytes accepted; < 0: the connection is broken */
+int tls_write(struct conn *c, const unsigned char *data, size_t n);  /* returns the bytes accepted for tls_flush; < 0: the connection is broken */
 int tls_flush(struct conn *c);     /* send buffered records; 0: some remain, < 0: the connection is broken */
 int tls_close(struct conn *c);     /* send close_notify; returns as tls_flush */
 

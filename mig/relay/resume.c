@@ -140,7 +140,6 @@ int lasting_send(struct conn *c)
 		b->from = b->to = l->at = 0;
 	if (l->torn || c->broken)
 		return 0;
-	c->broken |= tls_flush(c) < 0;
 	if (c->plain_end && !l->end_queued && l->at == b->to && reserve(c, FRAME)) {
 		frame(b->data + b->to, END, 0);
 		b->to += FRAME;
@@ -148,7 +147,7 @@ int lasting_send(struct conn *c)
 	}
 	while (!c->broken) {
 		int between = !l->left_out || (l->word_size && l->word[3] == OK);
-		if (between && !l->word_size && (l->owe || l->got - l->told >= ACK_EVERY)) {
+		if (between && !l->word_size && (l->owe || l->got - l->told >= (l->at < b->to ? ACK_WITH_DATA : ACK_ALONE))) {
 			queue_control(l, ACK, NULL, 0, l->got, 1, 0);
 			l->told = l->got, l->owe = 0;
 		}
@@ -168,6 +167,7 @@ int lasting_send(struct conn *c)
 		}
 		moved = 1;
 	}
+	c->broken = c->broken || tls_flush(c) < 0;
 	if (l->end_queued && l->at == b->to && !c->tls_eof_sent)
 		c->tls_eof_sent = moved = 1;
 	return moved;

@@ -8,7 +8,8 @@
 enum {
 	ID = 16,
 	WORD = FRAME + ID + 16,    /* the longest control frame */
-	ACK_EVERY = 32 << 10,      /* bytes */
+	ACK_WITH_DATA = 32 << 10,  /* bytes after which an acknowledgment joins our next data, or follows at the next check */
+	ACK_ALONE = 512 << 10,     /* bytes after which it is worth a send of its own, which wakes the peer */
 	MOST = 64 << 20,           /* bytes kept for a peer that acknowledges nothing */
 	DOUBT_MS = 2000,           /* without a due acknowledgment; two consecutive checks that find this trigger a reconnection */
 	CONNECT_MS = 3500, ANSWER_MS = 10000, GIVE_UP_MS = 300000, LINGER_MS = 3000,

@@ -9,7 +9,8 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { RECORD = SSL3_RT_MAX_PLAIN_LENGTH + 256, AT_ONCE = 16 };
+enum { RECORD = SSL3_RT_MAX_PLAIN_LENGTH + 256, AT_ONCE = 20 }; /* a send has room for 256 KiB with their frames, and a little more */
+enum { READ_AHEAD = 4 * RECORD }; /* small, because OpenSSL moves all remaining bytes to the front after each record */
 enum { OUTPUT = (AT_ONCE + 1) * RECORD }; /* the spare record is for what TLS sends by itself: a KeyUpdate, an alert */
 
 static BIO_METHOD *method;
@@ -55,7 +56,7 @@ int tls_prepare(void)
 {
 	SSL_CTX_set_mode(context, SSL_MODE_RELEASE_BUFFERS);
 	SSL_CTX_set_read_ahead(context, 1);
-	SSL_CTX_set_default_read_buffer_len(context, AT_ONCE * RECORD);
+	SSL_CTX_set_default_read_buffer_len(context, READ_AHEAD);
 	method = BIO_meth_new(BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "relay");
 	return method && BIO_meth_set_read(method, bio_read) && BIO_meth_set_write(method, bio_write) && BIO_meth_set_ctrl(method, bio_control);
 }
@@ -119,9 +120,16 @@ int tls_in(struct conn *c)
 	return c->tcp_in || SSL_has_pending(c->ssl);
 }
 
+/* SSL_get_error needs an empty error queue. ERR_clear_error visits all slots even if it is empty. */
+static void clear_errors(void)
+{
+	if (ERR_peek_error())
+		ERR_clear_error();
+}
+
 int tls_read(struct conn *c, unsigned char *to, size_t room)
 {
-	ERR_clear_error();
+	clear_errors();
 	int n = SSL_read(c->ssl, to, room);
 	if (n > 0)
 		return n;
@@ -131,14 +139,15 @@ int tls_read(struct conn *c, unsigned char *to, size_t room)
 
 int tls_write(struct conn *c, const unsigned char *data, size_t size)
 {
-	int ready = tls_flush(c);
+	int ready = c->out.to > (AT_ONCE - 1) * RECORD ? tls_flush(c) : 1;
 	if (ready <= 0)
 		return ready;
-	ERR_clear_error();
-	int n = SSL_write(c->ssl, data, size < AT_ONCE * SSL3_RT_MAX_PLAIN_LENGTH ? size : AT_ONCE * SSL3_RT_MAX_PLAIN_LENGTH);
+	size_t room = (AT_ONCE * RECORD - c->out.to) / RECORD * SSL3_RT_MAX_PLAIN_LENGTH;
+	clear_errors();
+	int n = SSL_write(c->ssl, data, size < room ? size : room);
 	if (n <= 0) /* WANT_READ: a message of the peer's TLS has arrived in part, and nothing was written */
 		return SSL_get_error(c->ssl, n) == SSL_ERROR_WANT_READ ? 0 : -1;
-	return tls_flush(c) < 0 ? -1 : n;
+	return n;
 }
 
 int tls_close(struct conn *c)

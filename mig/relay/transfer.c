@@ -109,8 +109,6 @@ static int upwards(struct conn *c)
 	int moved = read_plain(c);
 	if (c->lasting)
 		moved |= lasting_send(c);
-	else if (!c->broken && tls_flush(c) < 0)
-		c->broken = moved = 1;
 	while (!c->lasting && b->from < b->to && !c->broken && !c->ticket) {
 		int n = tls_write(c, b->data + b->from, b->to - b->from);
 		if (!n)
@@ -121,6 +119,8 @@ static int upwards(struct conn *c)
 		else
 			b->from += n;
 	}
+	if (!c->lasting && !c->broken && tls_flush(c) < 0)
+		c->broken = moved = 1;
 	tunnel_report(c, REPORT_EVERY);
 	if (c->broken)
 		b->from = b->to;
