@@ -9,7 +9,8 @@ replayed and the repeated output is dropped.
 
 Where to start:
 
-* ``frames.py`` and ``base.py``: the wire format and the building blocks; ``flow_control.py``: credit.
+* ``frames.py``, ``link.py`` and ``base.py``: the wire format, the connection and the descriptors; ``flow_control.py``: credit.
+* ``offload.py``: the relay copies the data of a busy pipe.
 * ``home_pipe.py`` and ``cell_pipe.py``, ``home_terminal.py`` and ``cell_terminal.py``, ``sockets.py``: the three kinds of channel.
 * ``demand.py``, ``gate.py`` and ``preview.py``: input on demand.
 * ``input_replay.py``, ``output_dedup.py`` and ``terminal_replay.py``: replay after a restart.

@@ -38,18 +38,15 @@ class CreditWindow:
 
 
 class Allowance:
-    """The receiver's side of flow control: keeps at most ``window`` bytes in flight or buffered, apart from what a drain delivers.
+    """The receiver's side of flow control: keeps at most ``window`` bytes in flight or buffered, apart from what a drain delivers."""
 
-    Credit is returned in steps of at least ``step`` bytes.
-    """
-
-    def __init__(self, window: int, give: Callable[[int], None], step: int = 1) -> None:
-        self._window, self._give, self._step = window, give, step
-        self._debt = self._unreturned = 0
+    def __init__(self, window: int, give: Callable[[int], None]) -> None:
+        self._window, self._give = window, give
+        self._debt = 0
 
     def open(self, pending: int) -> None:
         """Grant a new sender its initial credit, while ``pending`` bytes from the previous sender are still buffered."""
-        self._debt, self._unreturned = max(0, pending - self._window), 0
+        self._debt = max(0, pending - self._window)
         if pending < self._window:
             self._give(self._window - pending)
 
@@ -61,7 +58,5 @@ class Allowance:
         """Return the credit for ``n`` bytes that have left the buffer."""
         paid = min(self._debt, n)
         self._debt -= paid
-        self._unreturned += n - paid
-        if self._unreturned >= self._step:
-            credit, self._unreturned = self._unreturned, 0
-            self._give(credit)
+        if n > paid:
+            self._give(n - paid)

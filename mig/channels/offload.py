@@ -7,6 +7,7 @@ undelivered data. So the ends of a pipe see every event in the same state as wit
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import struct
@@ -91,7 +92,11 @@ class PipeLink(Link):
         if self._is_receiving or self._decoder.has_partial_frame or self._blocked:
             return False
         try:
-            report = links.offload(self._sock, pipe, _TERMS.pack(credit, self._window, sends))
+            report, theirs = socket.socketpair()
+            with theirs, contextlib.ExitStack() as on_error:
+                on_error.enter_context(report)
+                links.offload(self._sock, _TERMS.pack(credit, self._window, sends), theirs.fileno(), pipe)
+                on_error.pop_all()
         except OSError as e:
             log.info("a pipe cannot be offloaded to the relay: %s", e)
             self._has_relay = False

@@ -17,7 +17,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { STEPS = 4 };               /* bulk data and credit are published in this many steps per ring */
+enum { STEP = 256 << 10 };        /* bulk data and credit are published in steps of this size, or of half the ring */
 enum { BURST = 128 << 10 };       /* after this many bytes without a pause of DELAY_US, data counts as bulk */
 enum { DELAY_US = 1000 };         /* bulk data waits at most this long for a full step */
 enum { SHORT = 32 << 10, PAUSE_US = 20 }; /* after a shorter read, a bulk writer gets time to fill its pipe without waking us */
@@ -65,6 +65,11 @@ static int wait_for_loop(struct ring *r, _Atomic int64_t *position, int64_t at)
 	return woken;
 }
 
+static int64_t step(const struct ring *r)
+{
+	return r->size / 2 < STEP ? r->size / 2 : STEP;
+}
+
 static void publish(struct ring *r, _Atomic int64_t *position, int64_t at)
 {
 	if (*position != at) {
@@ -100,7 +105,7 @@ static int64_t read_pipe(struct ring *r)
 			}
 			at += n, burst += n, last = now;
 		}
-		if (burst <= BURST || at - r->filled >= r->size / STEPS || now >= due)
+		if (burst <= BURST || at - r->filled >= step(r) || now >= due)
 			publish(r, &r->filled, at);
 		yields = !yields && n < SHORT && at > r->filled; /* cheaper than a timer, and enough for a fast writer */
 		if (n >= SHORT)
@@ -136,7 +141,7 @@ static int64_t write_pipe(struct ring *r)
 		if (n < 0 && !would_block())
 			break;
 		at += n > 0 ? n : 0;
-		if (at - r->emptied >= r->size / STEPS)
+		if (at - r->emptied >= step(r))
 			publish(r, &r->emptied, at);
 		if (n < ready)
 			wait_for(r, POLLOUT, IDLE_US);

@@ -287,20 +287,11 @@ async def written() -> None:
         await asyncio.get_running_loop().sock_recv(ours, 1)
 
 
-def offload(ours: socket.socket, pipe: int, terms: bytes) -> socket.socket:
-    """Ask the relay to copy between ``pipe`` and the connection ``ours`` (:mod:`mig.channels.offload`). Raises ``OSError``.
-
-    Returns the socket on which the relay reports the end.
-    """
-    report, theirs = socket.socketpair()
-    with contextlib.ExitStack() as on_error, _lock, theirs:
-        on_error.enter_context(report)
-        if _relay is None:
-            raise ConnectionError(errno.ENOTCONN, "the relay has ended")
-        order = _ORDER.pack(_number(ours), _OFFLOAD) + terms
-        socket.send_fds(_relay.control, [order], [theirs.fileno(), ours.fileno(), pipe])  # atomic: a packet
-        on_error.pop_all()
-    return report
+def offload(ours: socket.socket, terms: bytes, report: int, pipe: int) -> None:
+    """Ask the relay to copy between ``pipe`` and the connection ``ours`` (:mod:`mig.channels.offload`). Raises ``OSError``."""
+    with _lock:
+        if _relay is not None:
+            socket.send_fds(_relay.control, [_ORDER.pack(_number(ours), _OFFLOAD) + terms], [report, ours.fileno(), pipe])
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

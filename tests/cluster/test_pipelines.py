@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.lab.busy_pipeline import streams_intact
 from tests.support.lab.helpers import GUESTS, PYTHON, migrate, wait_text
 from tests.support.waiting import first
 
@@ -162,3 +163,16 @@ def test_pipes_keep_their_size_and_unread_input(lab: Any) -> None:
     lab.run("n1", "touch /tmp/go", check=True)
     digest = hashlib.md5("".join(f"{i + 1}\n" for i in range(count)).encode()).hexdigest()
     assert finished(lab, shell) == f"{1 << 20} 4096 {digest}\n"
+
+
+@pytest.mark.thorough
+def test_a_guest_moves_while_its_pipes_run_at_full_speed(lab: Any) -> None:
+    assert streams_intact(lab, ("n2", "n3", "home", "n2"))
+
+
+@pytest.mark.thorough
+def test_sendfile_from_a_file_of_home_into_a_pipe(lab: Any) -> None:
+    """The guest holds the pipe's mutex while it waits for the file's data, which passes the same relay as the pipe's."""
+    send = "import os\nfile = os.open('/tmp/sent', os.O_RDONLY)\nwhile os.sendfile(1, file, None, 1 << 20): pass"
+    script = f'head -c 32M /dev/urandom > /tmp/sent; mosrun -N n2 {PYTHON} -S -c "$0" | cmp - /tmp/sent; echo status $?; rm /tmp/sent'
+    assert finished(lab, lab.spawn("n1", ["bash", "-c", script, send], uid=1000)) == "status 0\n"

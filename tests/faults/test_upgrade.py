@@ -17,6 +17,7 @@ from mig import __version__, paths
 from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Surviving, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
+from tests.support.lab.busy_pipeline import streams_intact
 from tests.support.lab.helpers import migrate
 
 __all__ = ["expected"]  # a fixture
@@ -117,3 +118,9 @@ def test_an_old_agent_still_replicates_to_its_guard(old, expected):
     lab.wait_for(lambda: job.has_been(GUARD, "end", "ended"), "it ends")
     lab.start(HOME)
     home_has_all(lab, job, expected)
+
+
+@pytest.mark.parametrize("new", [HOME, "n2"])
+def test_busy_pipes_work_between_versions(old, new):
+    install(old, ROOT, paths.libexec(), __version__, only=new)
+    assert streams_intact(old, ("n2", "n3", "n2"))

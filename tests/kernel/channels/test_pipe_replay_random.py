@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from mig.channels.home_pipe import HomePipe, home_pipe
-from tests.support.kernel.channels_lab import Reader, cell_end, in_loop, write_all
+from tests.support.kernel.channels_lab import Reader, cell_end, in_loop, through_relay, write_all
+from tests.support.waiting import some
 
 
 @dataclasses.dataclass
@@ -136,6 +137,17 @@ class Cell:
 @pytest.mark.parametrize("lot", range(12))
 @in_loop
 async def test_nobody_at_home_notices(lot: int, shared: bool) -> None:
+    await play(lot, shared)
+
+
+@through_relay
+@pytest.mark.parametrize(("lot",), some(((lot,) for lot in range(12)), (0,), (1,), others=pytest.mark.thorough))
+@in_loop
+async def test_nobody_at_home_notices_offloads(lot: int) -> None:
+    await play(lot, shared=False)
+
+
+async def play(lot: int, shared: bool) -> None:
     lots = random.Random(lot)
     text = lots.randbytes(1 << 20)
     if shared:

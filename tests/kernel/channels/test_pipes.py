@@ -14,7 +14,9 @@ from mig.channels.base import OUTPUT_WINDOW
 from mig.channels.cell_pipe import cell_pipe
 from mig.channels.home_pipe import home_pipe
 from mig.channels.link import BATCH
-from tests.support.kernel.channels_lab import Reader, cell_end, connection, fill, in_loop, is_broken, until, write_all
+from tests.support.kernel.channels_lab import Reader, both_transports, cell_end, connection, fill, in_loop, is_broken, until, write_all
+
+pytestmark = both_transports
 
 
 def numbered(first: int, last: int) -> bytes:

@@ -8,11 +8,22 @@ import os
 import select
 import socket
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+
+import pytest
 
 from mig.channels.cell_pipe import CellPipe, cell_pipe
 from mig.channels.home_pipe import HomePipe
+from mig.trust import links
 from tests.support.waiting import PATIENCE
+
+is_relayed = False
+_SANITIZED = pytest.param("relay", "sanitized", marks=pytest.mark.thorough)
+through_relay = pytest.mark.parametrize(("transport", "relay_build"), [("relay", "installed"), _SANITIZED], indirect=True)
+_RELAYED = pytest.param("relay", "installed", marks=pytest.mark.thorough)
+both_transports = pytest.mark.parametrize(("transport", "relay_build"), [("tcp", "installed"), _RELAYED, _SANITIZED], indirect=True)
+"""Only a pipe whose connection passes a relay is offloaded."""
 
 
 def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -33,8 +44,12 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
 
 def connection() -> tuple[socket.socket, socket.socket]:
-    """Two ends of a TCP connection over loopback."""
+    """Two ends of a connection over loopback: plain TCP, or through a relay if the fixture ``transport`` says so."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
+        if is_relayed:
+            with ThreadPoolExecutor(1) as other:
+                accepted = other.submit(lambda: links.answer(listener.accept()[0])[0])
+                return links.dial(1, *listener.getsockname(), lasting=True), accepted.result()
         a = socket.create_connection(listener.getsockname())
         b, _ = listener.accept()
     for s in (a, b):
