@@ -14,6 +14,7 @@ from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink, Source
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
+from mig.channels.link import Link
 from mig.channels.offload import PipeLink
 from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.tty_modes import unread
@@ -31,7 +32,7 @@ class CellPipe:
     implies it or a restart reopens it. ``on_lost(error)`` is called when the connection to the home agent is lost.
     """
 
-    def __init__(self, link: PipeLink, ends: Callable[[], bool]) -> None:
+    def __init__(self, link: Link, ends: Callable[[], bool]) -> None:
         self._link = link
         self._ends = ends
         self._withheld: Kind | None = None
@@ -82,6 +83,8 @@ class CellPipe:
 
 class CellOutput(CellPipe):
     """A pipe that the guest writes; ``fd`` is its reading end."""
+
+    _link: PipeLink
 
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
@@ -155,6 +158,8 @@ class CellOutput(CellPipe):
 
 class CellInput(CellPipe):
     """A pipe that the guest reads; ``fd`` is its write end. ``prefix``, the unread input from the previous cell, is delivered first."""
+
+    _link: PipeLink
 
     def __init__(
         self,

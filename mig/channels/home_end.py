@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable
 
 from mig.channels.frames import Kind
-from mig.channels.offload import PipeLink
+from mig.channels.link import Link
 
 
 def nothing(*_: object) -> None:
@@ -33,7 +33,7 @@ class HomePipe:
     def __init__(self, fd: int, on_closed: Callable[[], None], on_lost: Callable[[Exception], None]) -> None:
         self.fd = fd
         self._on_closed, self._on_lost_cb = on_closed, on_lost
-        self._link: PipeLink | None = None
+        self._link: Link | None = None
         self._gone: asyncio.Event = asyncio.Event()
         self.closed = False
         """Whether the guest or the processes at home have closed the pipe, so that no more data flows."""

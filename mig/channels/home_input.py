@@ -20,6 +20,8 @@ class HomeInput(HomePipe):
     With ``shared``, other processes at home read it too, so only what the guest waits for, or has read of a preview, is taken from it.
     """
 
+    _link: PipeLink | None
+
     def __init__(self, fd: int, shared: bool, on_closed: Callable[[], None], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(fd, on_closed, on_lost)
         own = reopen(fd, os.O_RDONLY)

@@ -22,6 +22,8 @@ class HomeOutput(HomePipe):
     ``on_differs(at, text)`` is called if the output repeated after a rewind differs from the original, ``at`` bytes after the mark.
     """
 
+    _link: PipeLink | None
+
     def __init__(
         self, fd: int, on_closed: Callable[[], None], on_lost: Callable[[Exception], None], on_differs: Callable[[int, str], None]
     ) -> None:

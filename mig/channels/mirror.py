@@ -42,7 +42,7 @@ class CellMirror(CellPipe):
     )
 
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
-        super().__init__(sock, ends, on_lost)
+        super().__init__(Link(sock, self._frame, on_lost), ends)
         os.set_blocking(fd, False)
         fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, 4 * WINDOW)  # its pages may be partly filled
         self._fd = fd
