@@ -21,6 +21,7 @@ enum { STEP = 256 << 10 };        /* bulk data and credit are published in steps
 enum { BURST = 128 << 10 };       /* after this many bytes without a pause of DELAY_US, data counts as bulk */
 enum { DELAY_US = 1000 };         /* bulk data waits at most this long for a full step */
 enum { SHORT = 32 << 10, PAUSE_US = 20 }; /* after a shorter read, a bulk writer gets time to fill its pipe without waking us */
+enum { STREAM_US = 40 };          /* so does any writer whose data follows this closely: no reply can have come in between */
 enum { IDLE_US = 2000000 };       /* the thread exits after this long without data or credit, which frees the ring */
 enum { STACK = 256 << 10 };
 
@@ -98,6 +99,7 @@ static int64_t read_pipe(struct ring *r)
 		if (!n || (n < 0 && !would_block()))
 			break;
 		long now = now_us();
+		int is_streaming = n > 0 && now - last < STREAM_US;
 		if (n > 0) {
 			if (at == r->filled) {
 				burst = now - last > DELAY_US ? 0 : burst;
@@ -110,7 +112,7 @@ static int64_t read_pipe(struct ring *r)
 		yields = !yields && n < SHORT && at > r->filled; /* cheaper than a timer, and enough for a fast writer */
 		if (n >= SHORT)
 			continue;
-		if (at == r->filled) {
+		if (at == r->filled && !is_streaming) {
 			if (!wait_for(r, POLLIN, IDLE_US))
 				break;
 		} else if (yields) {
