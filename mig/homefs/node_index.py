@@ -64,7 +64,7 @@ class NodeIndex:
 
     def number(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key``, if it has one."""
-        node = self._by_key.get(key) or self._parked.find(key)
+        node = self._by_key.get(key)
         return None if node is None else node.id
 
     def shown(self, key: tuple[int, int]) -> int:

@@ -52,10 +52,6 @@ class ParkedNodes:
         """Call this before a guest's nodes are added: a device number may belong to another file system by now."""
         self._is_timed.clear()
 
-    def find(self, key: Key) -> Node | None:
-        """Return the parked node that had this key."""
-        return self._nodes[key][0] if key in self._nodes else None
-
     def take(self, st: os.stat_result, number: int) -> Node | None:
         """Return the parked node of the file ``st``, if the host's inode for it is still right with the inode number ``number``."""
         node, was = self._nodes.pop((st.st_dev, st.st_ino), (None, None))
@@ -65,5 +61,5 @@ class ParkedNodes:
 
     def forget(self, node: Node) -> None:
         """Drop a parked node that the host has forgotten."""
-        if self.find(node.key) is node:
+        if self._nodes.get(node.key, (None,))[0] is node:
             del self._nodes[node.key]

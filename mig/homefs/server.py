@@ -357,7 +357,7 @@ class HomeServer:
         if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
             return False
         self._token = os.urandom(p.TOKEN_SIZE)
-        self.changes.forget_directories()
+        self.changes.remove_all()
         self.descriptions.take(0, {})
         self.own_pipes.clear()
         self.number_owners.clear()

@@ -65,6 +65,9 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
 class Accepted(Message, op="accepted", by="the keeper"):
     """The keeper has received ``go``, and the guest is about to run on its node."""
 
+    unconfirmed: list[str] | None = None
+    """As in ``go``."""
+
 
 @record(frozen=True, kw_only=True)
 class Running(Message, op="running", by="the keeper"):
@@ -123,6 +126,10 @@ class Pong(Message, op="pong", by="the agent"):
 
     cut_off: list[int] | None = None
     """Input pipes whose writer was lost when home restarted, by their ids."""
+    sent: int = 0
+    """As in the ``ping``."""
+    realtime: int = 0
+    """Home's wall clock in nanoseconds; 0 from an older agent."""
 
 
 @record(frozen=True, kw_only=True)

@@ -1,20 +1,23 @@
-"""Count the guest's system calls on home's files that the host's kernel executes without telling home: flock(2) on a directory, and
-lseek(2).
+"""Trace the guest's system calls that the host's kernel executes without telling home: flock(2) on a directory, lseek(2),
+inotify_add_watch(2) and kill(2).
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from mig.kernel import procfs, tracepoints
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, Recorder
 
 log = logging.getLogger(__name__)
 
-_LSEEK = "syscalls/sys_enter_lseek"
+_LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
+_ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -24,9 +27,35 @@ def count_directory_locks(device: int) -> Counter | None:
     return _count("filelock/flock_lock_inode", f"s_dev == {tracepoints.kernel_device(device)} && ret == 0")
 
 
-def count_absolute_seeks(cgroup: Path, fds: Collection[int]) -> Counter | None:
-    """Count the calls of lseek(2) with SEEK_SET on the descriptor numbers ``fds``. This slows down every system call on the host."""
-    return _count(_LSEEK, f"whence == 0 && {_any_of(fds)}", cgroup=str(cgroup))
+def record_new_watches(cgroup: Path) -> Recorder | None:
+    """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
+    return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
+
+
+def record_probes(cgroup: Path) -> Recorder | None:
+    """Record the PIDs to which kill(2) sends the signal 0."""
+    return _record("syscalls/sys_enter_kill", "sig == 0 && pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+
+
+async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
+    """Wait until ``recorder`` has a hit from ``since_ns`` on, or for ``timeout`` seconds."""
+    loop, is_hit = asyncio.get_running_loop(), asyncio.Event()
+    for fd in (fds := recorder.fds if recorder is not None else []):
+        loop.add_reader(fd, is_hit.set)
+    try:
+        if recorder is not None and any(recorder.read(since_ns)):  # adding the descriptor to an epoll has consumed that wake-up
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await is_hit.wait()
+    finally:
+        for fd in fds:
+            loop.remove_reader(fd)
+
+
+def record_seeks(cgroup: Path, fds: Collection[int]) -> Recorder | None:
+    """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of the descriptor numbers ``fds``."""
+    return _record(_LSEEK, f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}", ["fd", "whence"], cgroup=str(cgroup))
 
 
 class StaleOffsets:
@@ -43,7 +72,7 @@ class StaleOffsets:
         pid = procfs.status(tid).tgid
         found = [d for d in procfs.descriptors(pid).values() if d.ino == ino and d.target.startswith("/")][:_MAX_DESCRIPTORS]
         if found and (pid, ino) not in self._counters:
-            condition = f"(whence == 0 || (whence == 1 && offset == 0)) && {_any_of([d.fd for d in found])}"
+            condition = f"{_ASKS_OR_SETS} && {_any_of([d.fd for d in found])}"
             if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
                 self._counters[pid, ino] = counter, found[0].target
 
@@ -66,6 +95,14 @@ class StaleOffsets:
 
 def _any_of(fds: Collection[int]) -> str:
     return f"({' || '.join(f'fd == {fd}' for fd in fds)})"
+
+
+def _record(event: str, condition: str, fields: list[str], **where: Any) -> Recorder | None:
+    try:
+        return Recorder(event, condition, fields, **where)
+    except OSError as e:
+        log.warning("the tracepoint %s cannot be used: %s", event, e)
+        return None
 
 
 def _count(event: str, condition: str, **where: Any) -> Counter | None:

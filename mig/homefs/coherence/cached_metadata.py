@@ -127,6 +127,11 @@ class CachedMetadata(NodeIndex):
         node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()
         return node
 
+    def touched(self, node_id: int) -> None:
+        """Record that the guest has changed an extended attribute, upon which its host drops the ctime."""
+        if (node := self.by_id.get(node_id)) is not None:
+            node.dropped, node.changed = node.dropped or CTIME, time.monotonic()
+
     def mark_cached(self, node_id: int) -> None:
         """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:
@@ -154,6 +159,12 @@ class CachedMetadata(NodeIndex):
             node.attrs_until = node.attrs_until or until
             self._recheck(node)
             raise
+
+    def sets_mode(self, node_id: int, mode: int) -> None:
+        """Record that the guest is about to set a directory's permissions.  If it takes no search permission, no entry becomes stale."""
+        old, uid, gid = (node := self.get(node_id)).passable
+        if stat.S_ISDIR(old) and not old & 0o111 & ~mode:
+            node.passable = stat.S_IFDIR | mode, uid, gid
 
     def _recheck(self, node: Node) -> None:
         """Invalidate the attributes of ``node`` if they have changed while its events were taken for the guest's own."""
@@ -218,9 +229,9 @@ class CachedMetadata(NodeIndex):
         if not node.attrs_until:  # expiry here proves nothing: the host's timeout starts only when the reply arrives
             return []
         is_same = st is not None and node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership
-        if is_same and st is not None and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
+        if is_same and st is not None and not node.is_overtaken and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
             return []  # unchanged since it was sent, or changed by the guest itself
-        node.attrs_until = 0.0
+        node.attrs_until, node.is_overtaken = 0.0, False
         return [stale_file(node.id, attributes_only=True)]
 
     def all_stale(self) -> list[bytes]:
