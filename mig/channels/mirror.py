@@ -16,10 +16,11 @@ import socket
 from collections.abc import Callable
 from typing import NamedTuple
 
-from mig.channels.base import HangupWatch, Link, reopen
+from mig.channels.base import HangupWatch, reopen
 from mig.channels.cell_pipe import CellPipe
 from mig.channels.frames import Frame, FrameError, Kind
 from mig.channels.home_end import HomePipe, nothing
+from mig.channels.link import Link
 from mig.channels.preview import empty_pipe
 from mig.channels.tty_modes import unread
 from mig.kernel import libc
@@ -41,7 +42,7 @@ class CellMirror(CellPipe):
     )
 
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
-        super().__init__(sock, ends, on_lost)
+        super().__init__(Link(sock, self._frame, on_lost), ends)
         os.set_blocking(fd, False)
         fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, 4 * WINDOW)  # its pages may be partly filled
         self._fd = fd

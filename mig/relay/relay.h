@@ -28,6 +28,7 @@ struct buffer {
 
 struct cache;
 struct lasting;
+struct offload;
 
 struct conn {
 	uint64_t number;
@@ -58,6 +59,7 @@ struct conn {
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
 	struct cache *cache;      /* FUSE: the replies that may be repeated, shared by the mount's connections; otherwise NULL */
+	struct offload *offload;  /* the pipe that is copied for the owner at the moment; otherwise NULL */
 	struct conn *replaces;     /* for a reconnection attempt: the connection to resume */
 	struct conn *next;
 };
@@ -66,15 +68,37 @@ extern SSL_CTX *context;
 extern struct conn *all;
 extern int control; /* the socket to the owner; -1 once that has closed it */
 
-int would_block(void);
-int owner_closed(struct conn *c);
+/* relay.c */
 int resize_buffer(struct buffer *b, size_t size);
 void add(int fd, struct conn *c);     /* add fd to the epoll set */
-void hand_over(int fd, struct conn *c); /* assign fd in the epoll set to another connection */
+void hand_over(int fd, struct conn *c); /* update the connection and the events of fd in the epoll set */
+void add_offload(int fd, struct conn *c); /* as add; a hangup of fd calls offload_stop */
 void forget(int fd);
-void report_handshake(struct conn *c, int what, const char *text);
-void pump(struct conn *c);
 long now_ms(void);
+
+/* transfer.c */
+int would_block(void);
+int owner_closed(struct conn *c);
+int own_timeout(struct conn *c);
+void report_handshake(struct conn *c, int what, const char *text);
+size_t plain_space(struct conn *c, unsigned char **to); /* where the next data from the peer goes, and how much fits; 0: not now */
+void plain_received(struct conn *c, size_t n);          /* n bytes were stored there */
+void pump(struct conn *c);
+
+/* offload.c */
+struct offload_order {
+	int64_t credit;  /* bytes that the sender may still send; negative after a drain */
+	uint32_t window; /* the channel's flow control window */
+	uint32_t sends;  /* whether the pipe is read, rather than written */
+};
+void offload_start(struct conn *c, const struct offload_order *order, const int fds[3]); /* takes ownership of fds; c may be NULL */
+void offload_stop(struct conn *c);                                   /* begin to hand the pipe back */
+void offload_free(struct conn *c);                                   /* end at once, without a report */
+size_t offload_space(struct conn *c, unsigned char **to);            /* as plain_space */
+void offload_received(struct conn *c, size_t n);                     /* as plain_received */
+int offload_advance(struct conn *c);                                 /* call after receiving; returns 1 if the offload has ended */
+int offload_has_frames(const struct conn *c);                        /* whether offload_frames has something */
+size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes frames for the peer, and returns their length */
 
 /* attributes.c; generation: changes when what is cached of the node is revoked */
 struct fuse_in_header;
@@ -156,7 +180,7 @@ void tls_move(struct conn *to, struct conn *from); /* the session of one connect
 int tls_handshake(struct conn *c); /* 1: complete; 0: not yet; < 0: failed, see errno and OpenSSL's error queue */
 int tls_in(struct conn *c);        /* whether tls_read may have something */
 int tls_read(struct conn *c, unsigned char *to, size_t room);        /* 0: no data yet; < 0: ended, TLS_CLOSED for a clean shutdown */
-int tls_write(struct conn *c, const unsigned char *data, size_t n);  /* returns the bytes accepted; < 0: the connection is broken */
+int tls_write(struct conn *c, const unsigned char *data, size_t n);  /* returns the bytes accepted for tls_flush; < 0: the connection is broken */
 int tls_flush(struct conn *c);     /* send buffered records; 0: some remain, < 0: the connection is broken */
 int tls_close(struct conn *c);     /* send close_notify; returns as tls_flush */
 
@@ -177,11 +201,13 @@ void lasting_taken(struct conn *c, size_t n);
 int lasting_send(struct conn *c);
 int lasting_receive(struct conn *c);
 int lasting_settled(struct conn *c);     /* the peer has all that was sent */
+enum { FRAME = 4 };
+
+/* reconnect.c */
 int lasting_resumes(struct conn *c);      /* whether the peer wants to resume an earlier connection */
 void lasting_reconnect(struct conn *c);     /* advance a reconnection, on the client or the server */
 void lasting_check(struct conn *c);
 void lasting_close(struct conn *c);
 int lasting_doubts(struct conn *c, const struct tcp_info *info);
 void lasting_moved(struct conn *c, const struct sockaddr *to, socklen_t size);
-enum { FRAME = 4 };
 #endif
