@@ -3,7 +3,7 @@
 A guest's root is one file system, but home's files may lie on several with overlapping inode numbers.  Programs and CRIU identify a file
 by device and inode: given two files with the same pair, CRIU would dump one and restore it in place of both.
 
-The first file system on which the guest uses a number keeps it for the life of the file server.  So a file has one number on all hosts, and
+The first file system on which the guest uses a number keeps it for the life of the guest.  So a file has one number on all hosts, and
 that number never stands for another file there.
 """
 
@@ -43,6 +43,11 @@ class NumberOwners:
                     return other == owner
             owners[owner] = owners.get(owner, 0) | bit
         return True
+
+    def clear(self) -> None:
+        """Forget the numbers of a guest that has exited."""
+        with self._lock:
+            self._bits.clear()
 
 
 class InodeNumbers:

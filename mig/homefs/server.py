@@ -37,6 +37,7 @@ from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
 from mig.homefs.mount import Layer, Mount
+from mig.homefs.mount_rights import MountRights
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import databases, unlinked
 from mig.homefs.special.file_offsets import Descriptions
@@ -204,7 +205,7 @@ class HomeServer:
             try:
                 s.sendall(p.ACCEPTED)
                 if kind == p.REQUESTS:
-                    Channel(s, mount.operations, self.groups, MountRights(self, mount, source), mount).run()
+                    Channel(s, self.groups, MountRights(self, mount, source), mount).run()
                 else:
                     mount.invalidator.run(s)
             except (OSError, EOFError) as e:
@@ -218,6 +219,8 @@ class HomeServer:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, "the guest runs elsewhere now")
             mount = self._mounts.get(name)
             if mount is None:
+                for abandoned in [m for m in self._mounts.values() if m.is_abandoned]:
+                    abandoned.shut_down()
                 mount = self._mounts[name] = Mount(name, self)
             self._known.add(name)
             self._served.add(mount)
@@ -347,6 +350,32 @@ class HomeServer:
                     found = (found or 0) | known
         return found
 
+    # -- standby ------------------------------------------------------------------------------------------------------------------------
+
+    def park(self) -> bool:
+        """Release everything of a guest that has exited, except its one mount (:meth:`Mount.park`).  Returns whether that succeeded."""
+        mounts = self.mounts()
+        if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
+            return False
+        self._token = os.urandom(p.TOKEN_SIZE)
+        self.changes.remove_all()
+        self.descriptions.take(0, {})
+        self.own_pipes.clear()
+        self.number_owners.clear()
+        self.database_origins.clear()
+        self.held.close()
+        self.held, self.guest_locks = OriginalFiles(), GuestLocks(self.listener.warn)
+        return True
+
+    def unpark(self, token: bytes, deputy_pid: int) -> str:
+        """Serve the next guest.  Returns the ID of the parked mount, or "" if that has ended."""
+        self._token = token
+        self.sharing.set_guest(deputy_pid)
+        with self._lock:
+            for mount in self._mounts.values():
+                mount.unpark(self)
+            return next(iter(self._mounts), "")
+
     # -- the undo log ------------------------------------------------------------------------------------------------------------------
 
     def mark(self, number: int, directory: str) -> None:
@@ -438,36 +467,6 @@ class HomeServer:
         self.held.close()
         self.synthetic.close()
         os.close(self.root_fd)
-
-
-class MountRights:
-    """The access that one mount gets because the guest holds a file in its frozen original or on another mount."""
-
-    def __init__(self, server: HomeServer, mount: Mount, host: str) -> None:
-        self._server, self._mount, self._host = server, mount, host
-
-    @property
-    def guest(self) -> Guest:
-        """The guest's ids."""
-        return self._server.guest
-
-    def access(self, key: Key) -> int | None:
-        """Return the access bits with which the guest holds the file outside this mount (:meth:`HomeServer.access`)."""
-        return self._server.access(key, self._mount)
-
-    def holds(self, key: Key) -> bool | None:
-        """Return True if the guest holds the file, False if it is only an ancestor of a held file, else None."""
-        if self.access(key) is not None:
-            return True
-        return False if key in self._server.held.holdings().ancestors else None
-
-    def uses(self, node: int) -> None:
-        """Add ``node`` to the access log."""
-        self._mount.uses(node)
-
-    def refuse(self, what: str) -> None:
-        """Count and log a refused request."""
-        self._server.note(self._host, what)
 
 
 def tune(s: socket.socket) -> None:

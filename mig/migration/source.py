@@ -117,6 +117,8 @@ class SourceBase:
         """The tree's io_uring descriptors, by PID."""
         self.names: list[str] = []
         """The paths of the tree's Unix sockets, which the restore unlinks and binds again."""
+        self.unconfirmed: list[str] | None = None
+        """See :class:`mig.messages.migration.Go`."""
         self._copy_accepted = False
         self.bytes = 0
         self.rounds = 0
@@ -498,6 +500,7 @@ class SourceBase:
             lacking=self.carrier.lacking(),
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
             cpu_s=self.guest_cpu_s(),
+            realtime=time.time_ns(),
         )
 
     def guest_cpu_s(self) -> float:
@@ -529,7 +532,7 @@ class SourceBase:
 
     async def send_go(self) -> None:
         """Send GO and wait for the destination's RUNNING."""
-        self.cpu_there = (await self.dest.go()).cpu_ms / 1000
+        self.cpu_there = (await self.dest.go(self.unconfirmed)).cpu_ms / 1000
 
     async def ask_destination(self) -> str:
         """Ask the destination's node for the outcome of this move."""

@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 
-from mig import job_stderr, timeouts
+from mig import job_stderr, losses, timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
@@ -34,6 +34,8 @@ class Terminator:
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._supervisor, self._report, self._children = supervisor, report, children
+        self.has_exited = False
+        """Whether the guest's exit has been reported."""
 
     async def report_exit(self, status: int, positions: dict[int, int]) -> None:
         """Deliver the guest's last output, then make the deputy exit with the guest's wait status."""
@@ -53,7 +55,7 @@ class Terminator:
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
         with g.reporting_errors():
             self._children.check_pids()
-        for loss in self._resources.losses():
+        for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
         reported = self._report.status(status)
         with g.reporting_errors():
@@ -69,6 +71,7 @@ class Terminator:
         else:
             await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
         await self._end_deputy(reported)
+        self.has_exited = True
         g.post(Finished())
 
     async def report_loss(self, why: str, *, after_restart: bool) -> None:

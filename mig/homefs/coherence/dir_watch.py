@@ -90,6 +90,14 @@ class DirectoryWatcher:
             self._watches[watch] = directory
         return True
 
+    def remove_all(self) -> None:
+        """Stop watching all directories and files.  No host may have entries, attributes or opens cached."""
+        with self._lock:
+            self.files.end_all()
+            for watch in self._watches.keys() - {-1} if self._watcher else ():
+                inotify.remove_watch(self.fd, watch)
+            self._watches, self._directories, self._reliable = {}, {}, set()
+
     def _ended(self, watch: int) -> None:
         """Forget the watch of a deleted directory, whose inode number may be reused."""
         directory = self._watches.pop(watch, None)

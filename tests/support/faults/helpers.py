@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from omtools.moslab import power
 
-from mig import process_names
+from mig import process_names, standby
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
@@ -35,14 +35,31 @@ class Helper(NamedTuple):
 
 
 def helpers(lab: LabUnderTest) -> list[Helper]:
-    """All of them, but for omdiscd and what it needs itself."""
+    """All of them, but for omdiscd and what it needs itself, and those that stand by."""
     found = []
     for node in lab.lab.nodes:
         if power.is_on(lab.lab, node):
             for pid in _processes(Path(lab.lab.node_cgroup(node).path)):
-                if kind := _kind(pid):
+                if (kind := _kind(pid)) and not _stands_by(pid):
                     found.append(Helper(node.name, pid, kind, _guest(pid)))
     return found
+
+
+def idle(lab: LabUnderTest, node: str) -> list[int]:
+    """The agents and keepers of a node that stand by, as the machine sees them."""
+    pids = _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path))
+    return [pid for pid in pids if _name(pid) == standby.NAME and _kind(pid) != "mig.agent.fileserver"]
+
+
+def _name(pid: int | None) -> str:
+    try:
+        return procfs.comm(pid) if pid else ""
+    except ProcessLookupError:
+        return ""
+
+
+def _stands_by(pid: int) -> bool:
+    return standby.NAME in (_name(pid), _name(_parent(pid)))
 
 
 def _processes(group: Path) -> list[int]:
@@ -58,6 +75,8 @@ def _processes(group: Path) -> list[int]:
 def _guest(pid: int) -> int:
     """By the name of its log, or of that of who has started it."""
     with contextlib.suppress(ProcessLookupError):
+        if _name(pid) == "mig-relay":  # it keeps the log of its owner's first guest
+            pid = procfs.stat(pid).ppid
         while pid > 1:
             with contextlib.suppress(OSError):
                 if m := re.search(r"/mig/log/.*-(\d+)[.]log", os.readlink(f"/proc/{pid}/fd/2")):
@@ -73,7 +92,7 @@ def _kind(pid: int) -> str:
     except OSError:
         return ""  # it ended just now
     if (m := _MODULE.search(command)) and not m[1].startswith(b"omdiscd."):
-        is_fork = name.startswith("mig-") and name not in set(process_names.NAMES.values()) - {"mig-pager"}
+        is_fork = name.startswith("mig-") and name not in {*process_names.NAMES.values(), standby.NAME} - {"mig-pager"}
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
