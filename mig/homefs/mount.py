@@ -26,6 +26,7 @@ from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
+from mig.homefs.coherence.truncation import TruncationLayer
 from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
@@ -132,6 +133,7 @@ class Mount:
         self._read_only = ReadOnlyNameLayer(self.operations, server.synthetic, server.ask_caller, is_guest)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
+        self._truncation = TruncationLayer(self.operations, server.ask_caller)
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
@@ -185,7 +187,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self.operations.table)))
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)

@@ -80,6 +80,7 @@ class Node:
     is_overtaken: bool = False  # a reply has overtaken the event of a change, which must still revoke the relay's older attributes
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
+    has_shrunk: bool = False  # its size in the host's kernel may be too large: mig.homefs.coherence.truncation
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none

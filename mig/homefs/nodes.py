@@ -214,7 +214,7 @@ class NodeTable(CachedMetadata):
         keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
         keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
         if is_applied:
-            node.host_size = st.st_size
+            node.host_size, node.has_shrunk = st.st_size, False
         self._raise_size(node, st, now)
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
@@ -229,7 +229,8 @@ class NodeTable(CachedMetadata):
         """
         node, now = self.get(node_id), time.monotonic()
         mode, st = self._mode_of(node), os.stat(node.fd)
-        if mode not in (None, CacheMode.ALONE) or self._stale.leads_to(node_id) or (node.regular and st.st_size != node.host_size):
+        is_resized = node.regular and (node.has_shrunk or st.st_size != node.host_size)
+        if mode not in (None, CacheMode.ALONE) or self._stale.leads_to(node_id) or is_resized:
             return b""
         is_watched = self._changes.files.is_watched(node.key) if node.regular else self._changes.reports_all(node.key)
         if not is_watched or not node.handles or not self._reports_all(node.parent):
@@ -261,6 +262,8 @@ class NodeTable(CachedMetadata):
         sent = version(st), self._ownership(node, st)
         if node.attrs_until and not node.dropped and sent != (node.sent_version, node.sent_ownership):
             node.is_overtaken = True
+        known = node.host_size if node.dropped or node.sent_version is None else max(node.host_size, node.sent_version[2])
+        node.has_shrunk |= node.regular and st.st_size < known
         (node.sent_version, node.sent_ownership), node.dropped, node.host_size = sent, 0, min(node.host_size, st.st_size)
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep and (not node.regular or node.handles > 0 or self._changes.files.is_watched(node.key))

@@ -232,7 +232,7 @@ class Operations(NameOperations):
             return self._opened(r, node, os.open(path, mode), flags, 0)
         fd = self._sharing.open(node.key, path, mode)
         if mode & os.O_TRUNC:
-            node.host_size = 0
+            node.host_size, node.has_shrunk = 0, False
             self.nodes.changed(node.id)
         now, standing = version(os.fstat(fd)), self._sharing.cache_mode(node.key)
         kept = node.version == now or (standing is CacheMode.ALONE and node.handles and node.opened == now)

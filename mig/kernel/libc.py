@@ -70,8 +70,8 @@ CLOSE_RANGE_CLOEXEC = 4
 
 SPLICE_F_NONBLOCK = 2
 
-AT_FDCWD, AT_STATX_DONT_SYNC = -100, 0x4000
-STATX_INO = 0x100
+AT_FDCWD, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x2000, 0x4000
+STATX_INO, STATX_SIZE = 0x100, 0x200
 
 NR_capset = 126
 NR_pivot_root = 155
@@ -226,6 +226,14 @@ def identity(path: str) -> tuple[int, int]:
     _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), AT_STATX_DONT_SYNC, STATX_INO, ctypes.addressof(b))
     inode, major, minor = struct.unpack_from("=Q96xII", b, 32)
     return os.makedev(major, minor), inode
+
+
+def size(path: str, *, cached: bool) -> int:
+    """Return a file's size as the kernel has ``cached`` it, or else as its file server reports it now."""
+    name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
+    flags = AT_STATX_DONT_SYNC if cached else AT_STATX_FORCE_SYNC
+    _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), flags, STATX_SIZE, ctypes.addressof(b))
+    return int(struct.unpack_from("=Q", b, 40)[0])
 
 
 def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:

@@ -7,6 +7,7 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable
 
+from mig import losses
 from mig.cell.guest import Guest
 from mig.cell.resources.local_calls import StaleOffsets
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -15,6 +16,7 @@ from mig.homefs.callers import (
     AT_POSITION,
     BY_DESCRIPTOR,
     BY_NAME,
+    IS_TOO_LONG,
     LOCKED_DIRECTORY,
     MODIFIES,
     MUST_NOT_ENTER,
@@ -37,7 +39,8 @@ _PATH_AT = dict.fromkeys((4, 6, 21, 76, 86, 90, 92, 94, 132, 188, 189, 191, 192,
 _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463, 464, 465, 466), 1)
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
-_MAX_POLLS = 2500
+_MAX_POLLS, _MAX_REFRESHES = 2500, 100
+_LSEEK = 8
 _NO_OFFSET = (1 << 64) - 1
 
 
@@ -63,6 +66,8 @@ async def answer(
                 on = await asyncio.to_thread(_modifies, await _call(m.tid), m.tid)
             elif m.what == BY_DESCRIPTOR:
                 on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
+            elif m.what == IS_TOO_LONG:
+                on = await asyncio.to_thread(_is_too_long, await _call(m.tid), m.tid, m.ino, int(m.name))
             elif m.what == BY_NAME:
                 on = await asyncio.to_thread(_uses_name, await _call(m.tid), m.tid)
             else:
@@ -79,6 +84,24 @@ async def _call(tid: int) -> procfs.Syscall:
             return call
         await asyncio.sleep(0.002)
     return procfs.Syscall(-1, (), 0, 0)
+
+
+def _is_too_long(call: procfs.Syscall, tid: int, ino: int, size: int) -> bool:
+    """Return whether this kernel's size of the thread's open file ``ino`` exceeds ``size``, after refreshing it for lseek(2).
+
+    A read is left alone: the refresh would make the kernel discard the reply by which it learns that its pages are stale.
+    """
+    for fd in call.args[:1] if call.nr == _LSEEK else os.listdir(f"/proc/{tid}/fd"):
+        with contextlib.suppress(OSError):  # closed meanwhile
+            if libc.identity(path := f"/proc/{tid}/fd/{fd}")[1] != ino:
+                continue
+            if call.nr != _LSEEK:
+                return libc.size(path, cached=True) > size
+            if any(libc.size(path, cached=False) >= libc.size(path, cached=True) for _ in range(_MAX_REFRESHES)):
+                return False
+            losses.report(f"it has sought to the end of {os.readlink(path)} while home kept changing it, and may have got an old size")
+            return True
+    return False
 
 
 def _opens(call: procfs.Syscall, *, without: int) -> bool:

@@ -50,7 +50,7 @@ _OVERLAPS = """
 import os
 from mig.homefs.coherence.invalidate import stale_file
 def dispatch(self, message, *rest, inner=Channel._dispatch):
-    nodes = self._operations.nodes
+    nodes = self._home.operations.nodes
     for node in [n for n in list(nodes.by_id.values()) if n.name == b"file" and message[4] in (protocol.LOOKUP, protocol.GETATTR)]:
         if os.access("armed", os.F_OK, dir_fd=nodes.get(node.parent).fd):
             self._home.send_invalidations([stale_file(node.id, attributes_only=True)])

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from mig import wire
 from mig.cell.resources import callers
-from mig.homefs.callers import BY_DESCRIPTOR, BY_NAME
-from mig.messages.fileserver_queries import Answer, Caller
+from mig.homefs.callers import BY_DESCRIPTOR, BY_NAME, IS_TOO_LONG
+from mig.messages.fileserver_queries import Answer, Caller, Used
 from tests.support.kernel.homefs_host import Home
 
 HELLO = "from mig.homefs import ioctls; ioctls.hello('.', 300, 300)"
@@ -25,8 +25,13 @@ def _answer(questions: socket.socket) -> None:
         while True:
             if (m := wire.recv(questions))["op"] == Caller.op:
                 q = Caller.from_map(m)
-                yes = q.what in _QUERIES and _QUERIES[q.what](asyncio.run(callers._call(q.tid)), q.tid)
+                if q.what == IS_TOO_LONG:
+                    yes = callers._is_too_long(asyncio.run(callers._call(q.tid)), q.tid, q.ino, int(q.name))
+                else:
+                    yes = q.what in _QUERIES and _QUERIES[q.what](asyncio.run(callers._call(q.tid)), q.tid)
                 wire.send(questions, **Answer(id=q.id, comes=yes).to_map())
+            elif m["op"] == Used.op:  # a slow read(2) looks like a page fault
+                wire.send(questions, **Answer(id=m["id"], comes=False).to_map())
 
 
 @contextlib.contextmanager
