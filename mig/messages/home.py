@@ -693,12 +693,15 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``pipe``: is it opening a file?
     * ``locker``: is it flock(1) or a shell?
     * ``locked``: has any process of the guest locked a directory at home?
+    * ``long``: does the host's kernel take the file for longer than ``size``?
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
     """
     tid: int
     """The thread's ID in the keeper's PID namespace."""
     ino: int
     """The inode number of the file or directory, as the host shows it."""
+    size: int = 0
+    """For ``long``: the file's size at home."""
 
 
 @record(frozen=True, kw_only=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import Awaitable, Callable
 
@@ -29,6 +30,8 @@ from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
 from mig.messages.message import Message
 
+log = logging.getLogger(__name__)
+
 _READ, _WRITE, _READV, _WRITEV, _SENDFILE, _SPLICE, _COPY_FILE_RANGE, _PREADV2, _PWRITEV2 = 0, 1, 19, 20, 40, 275, 326, 327, 328
 _CREAT, _OPENAT2, _FLAGS_AT = 85, 437, {2: 1, 257: 2}  # open and openat: which argument has the flags
 _FSTAT, _STAT_AT = 5, (262, 332)  # newfstatat and statx, whose second argument is the path
@@ -47,34 +50,47 @@ _NO_OFFSET = (1 << 64) - 1
 async def answer(
     guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets, queries: OffsetQueries | None
 ) -> None:
-    """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's."""
+    """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's.
+
+    An answer is sent even after an unexpected error, because the thread would otherwise wait forever.
+    """
     on = False
-    with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-        if m.what == LOCKED_DIRECTORY:
-            on = await asyncio.to_thread(_has_locked_directory, guest.pids())
-        elif (pid := procfs.status(m.tid).tgid) in guest.pids():
-            if m.what == MUST_NOT_ENTER:
-                on = await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
-            elif m.what == STALE_OFFSET:
-                await asyncio.to_thread(offsets.watch, m.tid, m.ino)
-            elif m.what == WILL_LOCK:
-                # what the C library opens for itself is closed on exec
-                on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
-            elif m.what == OPENS_PIPE:
-                on = _opens(await _call(m.tid), without=os.O_PATH)
-            elif m.what == MODIFIES:
-                on = await asyncio.to_thread(_modifies, await _call(m.tid), m.tid)
-            elif m.what == BY_DESCRIPTOR:
-                on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
-            elif m.what == IS_TOO_LONG:
-                on = await asyncio.to_thread(_is_too_long, await _call(m.tid), m.tid, m.ino, int(m.name))
-            elif m.what == BY_NAME:
-                on = await asyncio.to_thread(_uses_name, await _call(m.tid), m.tid)
-            else:
-                on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
-                if on and queries is not None:
-                    queries.note_user(pid)
+    try:
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+            on = await _evaluate(guest, m, offsets, queries)
+    except Exception as e:
+        log.exception("the query %r about thread %d failed", m.what, m.tid)
+        losses.report(f"one of its file operations could not be inspected ({e}), and may have had another result than at home")
     await tell(Answer(id=m.id, on=on))
+
+
+async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: OffsetQueries | None) -> bool:
+    if m.what == LOCKED_DIRECTORY:
+        return await asyncio.to_thread(_has_locked_directory, guest.pids())
+    if (pid := procfs.status(m.tid).tgid) not in guest.pids():
+        return False
+    if m.what == MUST_NOT_ENTER:
+        return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
+    if m.what == STALE_OFFSET:
+        await asyncio.to_thread(offsets.watch, m.tid, m.ino)
+        return False
+    if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
+        return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
+    call = await _call(m.tid)
+    if m.what == OPENS_PIPE:
+        return _opens(call, without=os.O_PATH)
+    if m.what == MODIFIES:
+        return await asyncio.to_thread(_modifies, call, m.tid)
+    if m.what == BY_DESCRIPTOR:
+        return await asyncio.to_thread(_stats_descriptor, call, m.tid)
+    if m.what == IS_TOO_LONG:
+        return await asyncio.to_thread(_is_too_long, call, m.tid, m.ino, m.size)
+    if m.what == BY_NAME:
+        return await asyncio.to_thread(_uses_name, call, m.tid)
+    on = m.what == (AT_POSITION if _uses_position(call, m.tid, m.ino) else AT_OFFSET)
+    if on and queries is not None:
+        queries.note_user(pid)
+    return on
 
 
 async def _call(tid: int) -> procfs.Syscall:
