@@ -86,11 +86,10 @@ def _run(args: argparse.Namespace) -> int:
 
     heap.intern_attribute_names()
 
-    import asyncio
     import logging
     import resource
 
-    from mig import logs
+    from mig import eventloop, logs
     from mig.config import load
     from omdiscd.app import Daemon
     from omdiscd.guests import forkserver
@@ -104,7 +103,7 @@ def _run(args: argparse.Namespace) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # helpers have a descriptor for each connection of a guest
     forkserver.prefork()
     daemon = Daemon(config, args.interfaces, args.config)
-    asyncio.run(daemon.run())
+    eventloop.run(daemon.run())
     if daemon.restarting:  # same PID: the supervisor sees no exit, and guests and their helpers notice nothing
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     return 0

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
-from mig import faults, logs, paths, process_names, spawn
+from mig import eventloop, faults, logs, paths, process_names, spawn
 from mig.errors import MigError
 from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
@@ -49,11 +49,11 @@ def _serve(pid: int, parked: FileServerLink | None, *, may_stand_by: bool) -> Fi
     logs.about("")
     spawn.prefork(*(["mig.agent.fileserver"] if parked is None else []), *_FIRST_MOVE)
     for unfinished in unfinished_moves(pid):
-        asyncio.run(recover(unfinished))  # an earlier agent died in the middle of this move
+        eventloop.run(recover(unfinished))  # an earlier agent died in the middle of this move
     with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
         links.start()  # it initializes OpenSSL while the process is inspected
     agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])))
-    asyncio.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
+    eventloop.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
     return agent.resources.parked
 
 
@@ -68,7 +68,7 @@ def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
         fds, threads = {control, *links.descriptors(), *registry.steering_fds}, ("verdicts", registry.STEERING_THREAD)
         given = standby.wait(given[KEY], fds=fds, children=(parked.proc.pid, links.pid()), threads=threads, until=(control, relay))
     if parked is not None:
-        asyncio.run(parked.stop())
+        eventloop.run(parked.stop())
 
 
 def main() -> int:
@@ -84,7 +84,7 @@ def main() -> int:
 
             logs.to_stderr(who="recovery")
             logs.about(move)
-            return LOST_STATUS if asyncio.run(recover(move)) == "ended" else 0
+            return LOST_STATUS if eventloop.run(recover(move)) == "ended" else 0
         priority.ordinary()
         _serve_all(given, Standby(given))
     except MigError as e:

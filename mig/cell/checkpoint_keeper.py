@@ -18,7 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from mig import logs, native, process_names, timeouts, wire
+from mig import eventloop, logs, native, process_names, timeouts, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.held_files import add_ghosts
@@ -178,7 +178,7 @@ def main() -> int:
     conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     old = {os.fsdecode(path): str(copy) for path, copy in m.get("old", ())}
-    asyncio.run(CheckpointKeeper(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
+    eventloop.run(CheckpointKeeper(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
     return 0
 
 

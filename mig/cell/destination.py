@@ -16,7 +16,7 @@ import socket
 import time
 from functools import partial
 
-from mig import paths, wire
+from mig import eventloop, paths, wire
 from mig.cell import agent_link, wall_clock
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
@@ -153,7 +153,7 @@ class DestinationKeeper(KeeperBase):
             libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
         warm_up()
         self._work = workdir.make(self.mid, "destination", self.facts.rss)
-        asyncio.run(self._connect_home())
+        eventloop.run(self._connect_home())
         files = self._connect_files(parked) if self.mode == "remote" else None
         self.memory.start(self.work / "img", cell_cgroup(self.mid))
         # Processes with different credentials share this kernel's dentry cache, and an older home leaves some permission checks to this

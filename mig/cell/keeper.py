@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from mig import faults, logs, paths, process_names, spawn, timeouts, wire
+from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
 from mig.cell.host_source import HostSource, look
 from mig.cell.resources import callers, mmap_conflict
@@ -318,7 +318,7 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None) -> tuple[str, 
     links.start()  # before the mount namespace of our own, which it would keep alive
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     if request.store:
-        asyncio.run(StoredKeeper(conn, request, node).serve())
+        eventloop.run(StoredKeeper(conn, request, node).serve())
         return "", None
     keeper = Keeper(conn, request, node)
     try:
@@ -332,7 +332,7 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None) -> tuple[str, 
             wire.send(conn, **Failed(error=error.to_wire()).to_map())
         keeper.close()
         sys.exit(error.exit_code)
-    asyncio.run(keeper.serve())
+    eventloop.run(keeper.serve())
     if keeper.parked is not None:
         keeper.network.destroy()
     return keeper_key(request, keeper.mount_id), keeper.parked

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from mig import timeouts, wire
+from mig import eventloop, timeouts, wire
 from mig.checkpoints.disk import CheckpointDir, State
 from mig.criu import images
 from mig.errors import MigError
@@ -208,7 +208,7 @@ class CheckpointReceiver:
         assert self.connection is not None
         whole = False
         try:
-            size = asyncio.run(self._receive(self.connection))
+            size = eventloop.run(self._receive(self.connection))
             whole = True
             return size
         except (OSError, EOFError) as e:

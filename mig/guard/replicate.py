@@ -6,11 +6,10 @@ Both ends block on a connected stream socket.  They raise :class:`mig.errors.Mig
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Iterator
 
-from mig import wire
+from mig import eventloop, wire
 from mig.checkpoints.disk import CheckpointDir, State
 from mig.errors import MigError
 from mig.memory.checkpoint_pages import Damaged, Memory, differing
@@ -102,7 +101,7 @@ def receive(conn: socket.socket, kept: CheckpointDir, most: int) -> int:
             wire.send(conn, **Known(blocks=part).to_map())
         img = kept.begin(m.number, size - m.memory, memory=memory is not None)
         conn.setblocking(False)
-        asyncio.run(receive_images(conn, list(m.files), str(img)))
+        eventloop.run(receive_images(conn, list(m.files), str(img)))
         conn.setblocking(True)
         _receive_memory(conn, memory)
         kept.finish(m.number, State.from_map(m.state), memory.size if memory is not None else 0)

@@ -12,7 +12,6 @@ not die while it has changed a thread's registers.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -22,7 +21,7 @@ import sys
 import time
 from pathlib import Path
 
-from mig import job_stderr, process_names, spawn, timeouts
+from mig import eventloop, job_stderr, process_names, spawn, timeouts
 from mig.deputy import short_writes
 from mig.errors import CannotMove
 from mig.kernel import cgroup, libc, procfs, seccomp
@@ -134,7 +133,7 @@ def _probe(pid: int) -> int:
     """Probe ``pid`` against a forked, unprivileged child, and return the exit status for the result."""
     status = procfs.status(pid)
     try:
-        asyncio.run(short_writes.wait_for_large([pid], _WRITE_S))
+        eventloop.run(short_writes.wait_for_large([pid], _WRITE_S))
     except CannotMove:
         return WRITES
     ready, tell = os.pipe()

@@ -23,7 +23,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from mig import wire
+from mig import eventloop, wire
 from mig.errors import BadInput, MigError
 from mig.os_errors import failure
 from mig.records import record
@@ -85,7 +85,7 @@ class Gate:
         self._listener.bind(os.fspath(path))
         os.chmod(path, 0o666)  # whom a request may touch is judged by the caller's user id
         self._listener.listen(BACKLOG)
-        self.loop = asyncio.new_event_loop()
+        self.loop = eventloop.new()
         self._thread = threading.Thread(target=lambda: self.loop.run_until_complete(self._run()), name="control", daemon=True)
         self._thread.start()
 

@@ -15,6 +15,7 @@ from typing import BinaryIO
 
 from omdiscd.requests.invitations import clock
 
+from mig import eventloop
 from mig.errors import MigError, NoDaemon
 from mig.trust import keys
 from omtools.client import Client
@@ -53,7 +54,7 @@ def serve(settings: Settings, report: Callable[[str, str], None]) -> None:
             path.chmod(0o755 if path.is_dir() else 0o644)  # dnsmasq reads as nobody
         command = [*_AS_NOBODY, dnsmasq, *dhcp.dnsmasq_options(card, tftp)]
         with contextlib.suppress(asyncio.CancelledError):
-            asyncio.run(_run(HttpServer(settings, files, report), listener, broadcasts, _run_dnsmasq(command, card, report)))
+            eventloop.run(_run(HttpServer(settings, files, report), listener, broadcasts, _run_dnsmasq(command, card, report)))
 
 
 def _open(name: str) -> BinaryIO:
