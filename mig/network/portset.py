@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 Range = tuple[int, int]
 """First and last port."""
-_RUN = re.compile("1+")
+_NOT_ZERO = re.compile(rb"[^\0]")
+_BITS = [tuple(bit for bit in range(8) if byte >> bit & 1) for byte in range(256)]
 ALL = (1 << 65536) - 1
 
 
@@ -30,7 +31,9 @@ def of_ports(ports: Iterable[int]) -> int:
 
 def ranges(ports: int) -> list[Range]:
     """The set as ranges, in ascending order."""
-    return [(run.start(), run.end() - 1) for run in _RUN.finditer(f"{ports:b}"[::-1])]
+    changes = (ports ^ ports << 1).to_bytes(ports.bit_length() // 8 + 1, "little")  # a bit for each port that differs from the one below
+    edges = [8 * byte.start() + bit for byte in _NOT_ZERO.finditer(changes) for bit in _BITS[byte[0][0]]]
+    return [(first, end - 1) for first, end in zip(edges[::2], edges[1::2], strict=True)]
 
 
 def longest(ports: int, most: int) -> list[Range]:

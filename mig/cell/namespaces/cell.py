@@ -1,7 +1,7 @@
 """The keeper's handle on a cell: create it, restore the guest in it, receive the guest's events, and kill it.
 
 The cell's cgroup has two children: ``own`` for PID 1, the guest's parent and the other placeholder processes, and ``guest`` for the CRIU
-worker and the guest. The worker joins ``guest`` while the cell is prepared, so the restored tree is created there and no process has to
+worker and the guest. The worker enters ``guest`` while the cell is prepared, so the restored tree is created there and no process has to
 change cgroup during the pause. This layout provides:
 
 * The barrier: after :meth:`Cell.restore` the keeper freezes ``guest_cgroup`` (0.1-0.4 ms). Otherwise CRIU's death would resume the
@@ -95,7 +95,7 @@ class Cell:
 
     @classmethod
     def start(cls, spec: CellSpec) -> Self:
-        """Create the cell and wait until its CRIU worker is ready. Blocks for 60-100 ms.
+        """Create the cell and wait until its CRIU worker is ready. Blocks for some 20 ms.
 
         Call this from the main thread before other threads exist: it forks, and the cell dies with the calling thread. The descriptors
         in ``spec.externals`` are closed, also on error. Raises :class:`CellError` naming the failed step, and leaves nothing behind.
@@ -154,8 +154,8 @@ class Cell:
                 case c.Terminal(id=number):
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):
-                    # The worker's parent no longer waits for it, and the guest will be created in this group.
-                    self.guest_cgroup.add(worker := procfs.host_pid(self.own_cgroup.procs(), pid))
+                    if (worker := procfs.host_pid(self.processes(), pid)) not in self.guest_cgroup.procs():
+                        self.guest_cgroup.add(worker)  # the guest will be created in this group
                 case c.Pivoted():
                     self.sandbox_fds = fds
                 case _:

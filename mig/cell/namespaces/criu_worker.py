@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
 from mig import paths
-from mig.cell.namespaces.processes import fork_sibling, next_pid, reset_signals
+from mig.cell.namespaces.processes import clone, next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
 from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import layout, orphans
@@ -44,10 +44,10 @@ class WorkerLauncher:
         preload = str(paths.libexec() / "sandbox.so") if sandbox is not None else ""
         self.argv = [*layout.command(criu_dir, shim=True, sandbox=preload), "swrk", str(self.theirs.fileno())]
 
-    def fork(self, *, sibling: bool, pass_fds: Iterable[int]) -> None:
-        """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session."""
+    def fork(self, cgroup: int, *, sibling: bool, pass_fds: Iterable[int]) -> None:
+        """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session. ``cgroup``: see :func:`clone`."""
         next_pid(self.pid)
-        pid = fork_sibling() if sibling else os.fork()
+        pid = clone(cgroup, sibling=sibling)
         if pid == 0:
             try:
                 self._exec(pass_fds)

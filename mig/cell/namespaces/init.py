@@ -71,7 +71,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         # exists in time namespaces, and would get SIGBUS elsewhere. In the other direction the vDSO notices and retries.
         clocks.offset_children(spec.clocks)
         keeper, middle = os.pidfd_open(os.getppid()), os.pidfd_open(os.getpid())
-        if pid := processes.fork_sibling(group := os.open(own.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)):
+        if pid := processes.clone(group := _open(own.path), sibling=True):
             send_packet(control, messages.Init(pid=pid))
             os._exit(0)
         libc.pdeathsig()
@@ -88,6 +88,10 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         Init(spec, guest.path, control, tty_control).run()
     except Exception as e:
         report(control, step, e)
+
+
+def _open(directory: Path) -> int:
+    return os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
 def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.socket) -> None:
@@ -107,6 +111,8 @@ class Init:
     def __init__(self, spec: CellSpec, guest_cgroup: Path, control: socket.socket, tty_control: socket.socket) -> None:
         self.spec = spec
         self.guest_cgroup = guest_cgroup
+        # At home the keeper moves the worker later, so that its startup does not count against the limits of the guest's unit.
+        self.worker_cgroup = _open(guest_cgroup) if spec.mode == "remote" else -1
         self.control = control
         self.tty_sock = tty_control
         self.tty_control: TerminalControl | None = None
@@ -272,7 +278,7 @@ class Init:
         return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox)
 
     def _start_worker(self, launch: WorkerLauncher, layout: Ancestors, *, sibling: bool) -> None:
-        launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)
+        launch.fork(self.worker_cgroup, sibling=sibling, pass_fds=self.spec.given_fds)
         if self.spec.placeholders is not None:  # only now are new PIDs taken from the cell's range
             self._fork_spawner(self.spec.placeholders.link, layout.group)
 

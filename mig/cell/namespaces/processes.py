@@ -19,16 +19,18 @@ _libc.syscall.argtypes = [ctypes.c_long] * 6
 _libc.syscall.restype = ctypes.c_long
 
 
-def fork_sibling(cgroup: int = -1) -> int:
-    """Fork a child of our parent, and return like fork(2). This skips all fork handlers, so the caller must have only one thread.
+def clone(cgroup: int, *, sibling: bool) -> int:
+    """Fork a child, or with ``sibling`` one of our parent, and return like fork(2). The caller must have only one thread, because this
+    skips all fork handlers.
 
     With the descriptor of a ``cgroup``, the child starts there if clone3(2) is allowed. Moving it later waits for an RCU grace period.
     """
+    flags, exit_signal = (_CLONE_PARENT, 0) if sibling else (0, signal.SIGCHLD)
     if cgroup >= 0:
-        args = (ctypes.c_uint64 * 11)(_CLONE_PARENT | _CLONE_INTO_CGROUP, *[0] * 9, cgroup)
+        args = (ctypes.c_uint64 * 11)(flags | _CLONE_INTO_CGROUP, 0, 0, 0, exit_signal, *[0] * 5, cgroup)
         if (pid := int(_libc.syscall(_NR_CLONE3, ctypes.addressof(args), ctypes.sizeof(args), 0, 0, 0))) >= 0:
             return pid
-    if (pid := int(_libc.syscall(_NR_CLONE, _CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0))) < 0:
+    if (pid := int(_libc.syscall(_NR_CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0))) < 0:
         libc.oserror("clone")
     return pid
 
