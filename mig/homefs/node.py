@@ -73,6 +73,7 @@ class Node:
     virtual: bool = False  # below /sys, or synthetic
     asked: int = 0  # counts GETATTR replies before reads while the file was shared
     version: Version | None = None  # at the last close: what the host's page cache stands for
+    has_timestamps: bool = False  # its version also changes with a write through a mapping, unlike on a tmpfs
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
     sent_version: Version | None = None  # of the attributes sent last
     sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since

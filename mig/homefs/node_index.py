@@ -102,7 +102,6 @@ class NodeIndex:
     def park(self) -> None:
         """Park all nodes that have a name (:mod:`mig.homefs.parking`).  No file may be open, and no entry or attribute cached."""
         with self._lock:
-            self._parked.begin()
             for node in [n for n in self._by_key.values() if n.id != ROOT_ID and not n.handles]:
                 del self._by_key[node.key]
                 self.numbers.free(node.number)

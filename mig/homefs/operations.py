@@ -239,14 +239,16 @@ class Operations(NameOperations):
         node.opened = now if standing is CacheMode.ALONE and not mode & os.O_ACCMODE else None
         keeps = standing in (CacheMode.ALONE, CacheMode.UNKNOWN) and kept
         is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
-        node.version = now if standing is CacheMode.UNKNOWN else None
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
+        node.version = now if standing is CacheMode.UNKNOWN and node.has_timestamps else None
         if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
 
     def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int, size: int = 0) -> bytes:
         node.handles += 1
+        if node.regular and not reply & p.FOPEN_KEEP_CACHE:  # an overlay may have copied it up
+            node.has_timestamps = openers.has_timestamps(fd)
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # bypass the host's page cache, whose idea of the end of the file is wrong when others append too
             reply = p.FOPEN_DIRECT_IO
@@ -353,7 +355,7 @@ class Operations(NameOperations):
         number = p.RELEASE_IN.unpack_from(r.body)[0]
         self.locks.release(number)
         node = self.nodes.by_id.get(r.node)
-        if node is not None and node.regular and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
+        if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
             node.version = settled(node.opened or version(os.stat(node.fd)))
         if self.handles.release(number) is not None and node is not None:
             node.handles -= 1

@@ -12,12 +12,9 @@ import stat
 
 from mig.homefs.guest import Key
 from mig.homefs.node import Node, Version, settled, version
-from mig.kernel import openers
 
 MAX_NODES = 50_000
 """Maximum number of nodes of a mount that is parked."""
-_UNTIMED = ("tmpfs", "ramfs")
-"""File systems on which a write through a mapping may change no timestamp."""
 
 
 class ParkedNodes:
@@ -25,7 +22,6 @@ class ParkedNodes:
 
     def __init__(self) -> None:
         self._nodes: dict[Key, tuple[Node, Version | None]] = {}
-        self._is_timed: dict[int, bool] = {}  # by device
 
     def add(self, node: Node) -> None:
         """Park ``node``, and close its descriptor."""
@@ -36,21 +32,12 @@ class ParkedNodes:
         try:
             if kind == stat.S_IFDIR:
                 self._nodes[node.key] = node, None
-            elif kind in (stat.S_IFREG, stat.S_IFLNK) and self._has_timestamps(node, fd) and (now := settled(version(os.stat(fd)))):
+            elif kind in (stat.S_IFREG, stat.S_IFLNK) and not node.virtual and (now := settled(version(os.stat(fd)))):
                 self._nodes[node.key] = node, now
         except OSError:
             pass  # it is never revived
         finally:
             os.close(fd)
-
-    def _has_timestamps(self, node: Node, fd: int) -> bool:
-        if (device := node.key[0]) not in self._is_timed:
-            self._is_timed[device] = openers.OWN.get(openers.filesystem(fd), "") not in _UNTIMED
-        return self._is_timed[device] and not node.virtual
-
-    def begin(self) -> None:
-        """Call this before a guest's nodes are added: a device number may belong to another file system by now."""
-        self._is_timed.clear()
 
     def take(self, st: os.stat_result, number: int) -> Node | None:
         """Return the parked node of the file ``st``, if the host's inode for it is still right with the inode number ``number``."""

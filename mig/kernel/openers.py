@@ -31,6 +31,8 @@ FAN_ALLOW = 1
 AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
 _RESPONSE = Struct("=iI")  # fd, response
+FS_IOC_FIEMAP = 0xC020660B
+_FIEMAP = Struct("=QQIII4x")  # start, length, flags, mapped_extents, extent_count
 _SIGINFO_SIZE = 128
 _SSI_SIGNO, _SSI_FD = 0, 20
 
@@ -87,6 +89,18 @@ def filesystem(fd: int) -> int:
     if _libc.fstatfs(fd, buffer) < 0:
         oserror("fstatfs")
     return buffer[0] & 0xFFFFFFFF
+
+
+def has_timestamps(fd: int) -> bool:
+    """Return whether the first store through a new mapping changes the mtime of the open file ``fd``, as it does on a disk."""
+    kind = OWN.get(filesystem(fd))
+    if kind != "overlay":
+        return kind not in ("tmpfs", "ramfs")
+    try:
+        fcntl.ioctl(fd, FS_IOC_FIEMAP, _FIEMAP.pack(0, 1, 0, 0, 0))  # passed on to the file's layer, where only a disk has extents
+    except OSError:
+        return False
+    return True
 
 
 def take_lease(fd: int, *, named: bool = True) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -64,11 +65,12 @@ def bytes_read(pid: int) -> int:
 
 
 def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) -> None:
-    digest = lab.run("n1", "head -c 16M /dev/urandom > input; sleep 0.1; md5sum input", USER, cwd=AT, check=True).stdout
-    assert away(lab, "md5sum input") == digest
+    digest_of = f"md5sum {SHARED}/input"
+    digest = lab.run("n1", f"head -c 16M /dev/urandom > {SHARED}/input; sleep 0.1; {digest_of}", USER, check=True).stdout
+    assert away(lab, digest_of) == digest
     first = idle(lab, "n1") + idle(lab, "n2")
     before = bytes_read(server := child(first[0], FILE_SERVER))
-    assert away(lab, "md5sum input") == digest
+    assert away(lab, digest_of) == digest
     assert (idle(lab, "n1") + idle(lab, "n2"), before > 16 << 20, bytes_read(server) - before < 1 << 20) == (first, True, True)
 
 
@@ -99,12 +101,16 @@ def test_a_new_file_with_a_cached_ones_inode_number_is_another_file(lab: Any) ->
     assert away(lab, f"{show}; {numbers}") == f"two\ntwo\nregular empty file\n{after}", before
 
 
-def test_a_write_through_a_mapping_on_a_tmpfs_is_seen(lab: Any) -> None:
-    write = "import mmap; f = open('/dev/shm/standby', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] = m[0] + 1"
-    lab.run("n1", "echo a > /dev/shm/standby; sleep 0.1", USER, check=True)
-    assert away(lab, "cat /dev/shm/standby") == "a\n"
-    lab.run("n1", ["python3", "-S", "-c", write], USER, check=True)
-    assert away(lab, "cat /dev/shm/standby; rm /dev/shm/standby") == "b\n"
+@pytest.mark.parametrize("directory", ["/dev/shm", AT, SHARED], ids=["tmpfs", "overlay", "disk"])
+def test_a_write_through_a_mapping_is_seen_by_this_job_and_the_next(lab: Any, directory: str) -> None:
+    names = [f"{directory}/mapped", f"{directory}/mapped.h"]
+    increment = f"import mmap\nfor name in {names}: f = open(name, 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] += 1; m.close()"
+    write, read = shlex.join(["python3", "-S", "-c", increment]), f"echo $(cat {' '.join(names * 3)})"
+    lab.run("n1", f"echo a | tee {' '.join(names)}; sleep 0.1", USER, cwd=AT, check=True)
+    lab.spawn("n1", f"until [ -e read ]; do sleep 0.01; done; {write}; sleep 0.1; : > written", USER, cwd=AT)
+    assert away(lab, f"{read}; : > read; until [ -e written ]; do sleep 0.01; done; {read}") == "a a a a a a\nb b b b b b\n"
+    lab.run("n1", write, USER, check=True)
+    assert away(lab, f"{read}; rm {' '.join(names)}") == "c c c c c c\n"
 
 
 def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:

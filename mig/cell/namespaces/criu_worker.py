@@ -45,7 +45,10 @@ class WorkerLauncher:
         self.argv = [*layout.command(criu_dir, shim=True, sandbox=preload), "swrk", str(self.theirs.fileno())]
 
     def fork(self, cgroup: int, *, sibling: bool, pass_fds: Iterable[int]) -> None:
-        """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session. ``cgroup``: see :func:`clone`."""
+        """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session.
+
+        For ``cgroup``, see :func:`clone`.
+        """
         next_pid(self.pid)
         pid = clone(cgroup, sibling=sibling)
         if pid == 0:

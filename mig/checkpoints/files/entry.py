@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import xxhash
 
 from mig.homefs.node import SETTLE_NS
+from mig.kernel import openers
 from mig.kernel.fullio import pread_all
 from mig.model import Mapped
 from mig.records import record
@@ -80,7 +81,10 @@ class Entry(Mapped):
             return False
         if stat.S_ISLNK(self.mode):
             return os.readlink(b"", dir_fd=fd) == self.target
-        if not stat.S_ISREG(self.mode) or (st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version:
+        if not stat.S_ISREG(self.mode):
+            return True
+        is_untouched = (st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version
+        if is_untouched and (not self.digest or _has_timestamps(fd)):
             return True
         grown = may_grow and st.st_size > self.size
         as_old = (st.st_size, st.st_mtime_ns) == (self.size, self.mtime)
@@ -92,6 +96,15 @@ class Entry(Mapped):
         except PermissionError:
             return as_old
         return now == self.digest and (self.whole or grown or as_old) if self.digest else as_old
+
+
+def _has_timestamps(path_fd: int) -> bool:
+    """Whether the file's timestamps show a write through a mapping.  True if it cannot be read: nothing else would show one."""
+    try:
+        with open(f"/proc/self/fd/{path_fd}", "rb", buffering=0) as f:
+            return openers.has_timestamps(f.fileno())
+    except PermissionError:
+        return True
 
 
 def chunks(fd: int, size: int) -> Iterator[bytes]:

@@ -265,7 +265,7 @@ class HostCacheLayer:
         if last is not None and last.revoked_at is not None and time.monotonic() - last.revoked_at < BUSY_S:
             return False
         # Without EXPIRE_ONLY, only the OPEN request detects that the host has used a stale entry.
-        if not self._o.expires_only or node.opened is None or (opened := settled(node.opened)) is None:
+        if not self._o.expires_only or not node.has_timestamps or node.opened is None or (opened := settled(node.opened)) is None:
             return False
         with self._lock:
             if not self._policy.opens:
