@@ -8,14 +8,13 @@ import logging
 import os
 import queue
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Protocol
 
 from mig import timeouts
-from mig.homefs import parking
+from mig.homefs import parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
@@ -261,16 +260,12 @@ class Mount:
             answer()
 
         if not self.operations.expires_only:
-            wait = threading.Timer(max([0.0, *(g.until - time.monotonic() for g in gone)]), forgotten)
-            wait.daemon = True
-            wait.start()
+            threads.start("restart", forgotten, after_s=max([0.0, *(g.until - time.monotonic() for g in gone)]))
             return
         if locked and self.invalidator.waiting_for_entries and all(parent != node for g in gone for parent, _ in g.names):
-            wait = threading.Timer(ARRIVED_S, self.invalidator.after, (once := Once(forgotten),))
-            wait.daemon = True
-            wait.start()
+            cancel = threads.start("restart", self.invalidator.after, once := Once(forgotten), after_s=ARRIVED_S)
             self.invalidator.after(once, locked=False)
-            return self.invalidator.after(wait.cancel, locked=False)
+            return self.invalidator.after(cancel, locked=False)
         self.invalidator.after(forgotten, locked=locked)
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:

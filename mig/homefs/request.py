@@ -18,7 +18,7 @@ class Deferred:
     builds it.
     """
 
-    begin: Callable[[Callable[[], None]], None]
+    begin: Callable[[Callable[[], None]], object]
     reply: bytes | Callable[[], bytes]
 
 

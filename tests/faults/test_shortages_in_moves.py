@@ -48,6 +48,28 @@ def test_it_runs_again(lab: LabUnderTest, job: Job, faults: Faults, ill: Illness
     job.end()
 
 
+LISTER = """
+import os, time
+print("ready", flush=True)
+while not os.path.exists("go"):
+    time.sleep(0.01)
+print(os.listdir("new"))
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_lists_a_directory_while_home_is_out_of_threads(lab: LabUnderTest) -> None:
+    lab.run(HOME, "mkdir -p /var/tmp/threads/new/entry", 1000, check=True)
+    pid = lab.spawn(HOME, ["mosrun", "-q", "-N", "n2", "/usr/bin/python3", "-c", LISTER], 1000, cwd="/var/tmp/threads")
+    lab.wait_for(lambda: lab.output(HOME, pid), "it runs")
+    time.sleep(ILL_S)  # the timers of its start have ended
+    with no_pids(lab, HOME):
+        lab.path(HOME, "/var/tmp/threads/go").touch()
+        time.sleep(ILL_S)
+    lab.wait_for(lambda: not lab.alive(HOME, pid), "it ends")
+    assert lab.output(HOME, pid).splitlines() == ["ready", "['entry']"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("node", ["n2", HOME])
 @pytest.mark.parametrize("ill", POINTS)

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig import timeouts
+from mig.homefs import threads
 from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
 from mig.homefs.coherence.find_openers import Found, OpenerScanner
@@ -195,9 +196,7 @@ class SharingTracker:
         """
         use = self._uses.get(key)
         if use is not None and use.reading and not use.writing and time.monotonic() < use.read_at + BRIEF_S:
-            again = threading.Timer(SETTLE_S, self.who_shares, (key, found))
-            again.daemon = True
-            again.start()
+            threads.start("sharers", self.who_shares, key, found, after_s=SETTLE_S)
         elif use is not None and use.uncertain:
             self._scan(use, then=found)
         else:

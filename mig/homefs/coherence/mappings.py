@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
+from mig.homefs import threads
 from mig.homefs.coherence.find_openers import Found
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.guest import Key
@@ -103,9 +104,7 @@ class SharedMappings:
             if key in self._looking:
                 return True
             self._looking.add(key)
-        later = threading.Timer(LOOK_S, self._look, (key, fd))
-        later.daemon = True
-        later.start()
+        threads.start("mappers", self._look, key, fd, after_s=LOOK_S)
         return True
 
     def _look(self, key: Key, fd: int) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from mig.homefs import ioctls
+from mig.homefs import ioctls, threads
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import AT_OFFSET, AT_POSITION, STALE_OFFSET, AskCaller
@@ -301,7 +301,7 @@ class SharedPositions:
 
         # A new thread inherits this one's credentials, the guest's.  This one must keep serving: the keeper may be waiting for a request of
         # its own.
-        return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
+        return Deferred(partial(threads.start, "position", work), reply)
 
     def _have_watched(self, c: Cursor, tid: int, ino: int) -> None:
         if len(c.watched) > 1024:  # threads that have ended

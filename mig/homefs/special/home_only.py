@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 
 from mig.homefs import protocol as p
+from mig.homefs import threads
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
 from mig.homefs.guest import Key
@@ -103,9 +104,7 @@ class HomeOnlyLayer:
         was_open = set(self._o.handles.directories.copy())
         self._polls = bool(was_open)
         if was_open:
-            timer = threading.Timer(seconds, self._poll, (was_open, seconds))
-            timer.daemon = True
-            timer.start()
+            threads.start("directories", self._poll, was_open, seconds, after_s=seconds)
 
     def _poll(self, was_open: set[int], seconds: float) -> None:
         def again(wait: float, comes: bool = False) -> None:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from mig.homefs import protocol as p
+from mig.homefs import threads
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import BY_NAME, AskCaller
 from mig.homefs.coherence.cached_metadata import StaleEntryError
@@ -75,7 +76,8 @@ class OpenNameLayer:
             else:
                 if isinstance(done, Deferred):
                     result = done.reply
-                    return done.begin(answer)
+                    done.begin(answer)
+                    return
                 result = done
             self._in_order(answer, locked=op not in UNLOCKED) if op in IN_ORDER else answer()
 
@@ -85,7 +87,7 @@ class OpenNameLayer:
             return result if isinstance(result, bytes) else result()
 
         # A new thread inherits this one's credentials, the guest's.  This one must keep serving, or the keeper's answer may be held.
-        return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="named", daemon=True).start(), reply)
+        return Deferred(partial(threads.start, "named", work), reply)
 
     def _execute(self, inner: Do, r: Request) -> bytes | Deferred:
         """Ask the keeper, and execute the request unless it is by name.  Raises ``OSError``."""
