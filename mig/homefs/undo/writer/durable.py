@@ -63,12 +63,11 @@ class MarkSyncer:
                     if self._valid is valid and mark > self._noted:
                         note(directory, mark)
                         self._noted = mark
-            except FileNotFoundError:
-                pass  # the job has ended
             except OSError as e:
                 with self._lock:
                     self._owed, self._owes_all = self._owed | owed, True
-                log.warning("mark %d would not survive a power failure: %s", mark, e)
+                if os.path.isdir(directory):  # or the job has ended
+                    log.warning("mark %d would not survive a power failure: %s", mark, e)
 
 
 def write_out(devices: set[int], root: str = "/", *, everything: bool = False) -> None:
