@@ -118,6 +118,7 @@ class Supervisor:
                 await g.event("checkpoint", "failed", reason=reason, error=e.message, reasons=e.reasons)
             raise
         self._last_failure = ""
+        self._schedule_next()
         self._guard.replicate(self._checkpoints.number)
         self._survive_shutdown()
         await g.event("checkpoint", "saved", reason=reason, **result)
@@ -164,7 +165,6 @@ class Supervisor:
                 ahead = time.time() - clock()
                 try:
                     await self._save("the clock was set back" if set_back else f"every {every:g} s")
-                    self._schedule_next()
                 except MigError as e:
                     log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
                     self._due = time.monotonic() + min(RETRY_S, every)
