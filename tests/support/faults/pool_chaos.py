@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 import signal
 import threading
 import time
@@ -49,7 +50,7 @@ class PoolChaos(Chaos):
         if lost := self._lost(pool):
             assert lost <= self._hit, self.tell(f"workers {lost} were lost, and nothing on which they depend was killed")
             self.lab.run(HOME, f"kill -{signal.SIGKILL:d} -- -{pool.shell}")  # Pool would wait forever
-            assert " wrong" not in pool.wait().replace("0 wrong", ""), self.tell("a pool that has lost a worker gave wrong results")
+            assert not re.search(r"^[1-9]\d* wrong", said := pool.wait(), re.M), self.tell(f"a pool that has lost a worker said {said}")
             self.seen["pools that lost a worker"] += 1
         else:
             assert pool.wait() == "0 wrong, each once: True\nstatus 0\n", self.tell(pool.wait())
