@@ -6,6 +6,7 @@ Installing openssh-server would start an sshd on the machine.
 from __future__ import annotations
 
 import shutil
+import sys
 from dataclasses import dataclass
 
 from omtools.setup import debian
@@ -42,6 +43,7 @@ TREES = (
         "servers", ("nginx", "postgresql", "python3-psycopg2", "rsync", "curl", "wget", "openmpi-bin", "python3-mpi4py"), (),
         "the tests of real servers and clients", "soak",
     ),
+    Tree("cpython", (f"libpython3.{sys.version_info.minor}-testsuite",), (), "CPython's own tests", "soak"),
 )  # fmt: skip
 
 
