@@ -97,6 +97,7 @@ class Connection(NamedTuple):
 
 class Family(NamedTuple):
     """The constants of IPv4 or IPv6 that the rules need."""
+
     name: str
     number: bytes
     size: int

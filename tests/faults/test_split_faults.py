@@ -121,7 +121,7 @@ def test_the_loss_of_one_cell_is_an_exit_for_the_other(lab: LabUnderTest, lost: 
         pid = child(lab, s, COUNTER)
         migrate(lab, pid, "n3")
         if lost == "parent":
-            s.do(f"tell({pid}, 'open(f\"/tmp/{NAME}\", \"w\").close() or signal.pause()')")
+            s.do(f'tell({pid}, \'open(f"/tmp/{NAME}", "w").close() or signal.pause()\')')
             lab.wait_for(lab.path("n1", f"/tmp/{NAME}").exists, "the part waits")
         node = "n3" if lost == "part" else "n2"
         lab.signal(node, helper(lab, node, pid if lost == "part" else s.pid), signal.SIGKILL)

@@ -70,9 +70,7 @@ class Targets:
             return []
         out = []
         if n.state != "alive":
-            out.append(
-                f"{n.name} is {n.state}: silent for {n.age_s:.0f} s" if n.state != "left" else f"{n.name} has left the pool"
-            )
+            out.append(f"{n.name} is {n.state}: silent for {n.age_s:.0f} s" if n.state != "left" else f"{n.name} has left the pool")
         if not n.accepting:
             out.append(f"{n.name} does not accept guests: {n.why_not or 'blocked'}")
         if not restores(n):
