@@ -95,6 +95,21 @@ def test_a_boot_empties_tmp(own_lab: Callable[..., LabUnderTest], power_fails: b
 
 
 @pytest.mark.thorough
+def test_a_boot_keeps_what_another_has_written_through_a_mapping(own_lab: Callable[..., LabUnderTest]) -> None:
+    """On a tmpfs, that changes no timestamp."""
+    lab = own_lab("--set", "auto=none")
+    job = Script(lab, "mapped", "echo old > /dev/shm/part; step a; cat /dev/shm/part > result; : > done", "-N", "n2")
+    job.at("a")
+    job.save()
+    write = "import mmap; f = open('/dev/shm/part', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[:] = m[:].upper()"
+    lab.run(HOME, ["/usr/bin/python3", "-c", write], 1000, check=True)
+    job.save()
+    restart_home(lab)
+    job.go("a")
+    assert job.result() == "OLD\n"
+
+
+@pytest.mark.thorough
 def test_a_file_that_another_may_have_written_at_a_power_failure_is_copied(own_lab: Callable[..., LabUnderTest]) -> None:
     lab = own_lab("--set", "auto=none")
     text = "exec 3>>own; step a; echo job >> shared; echo job >&3; step b; cat shared own > result; : > done"

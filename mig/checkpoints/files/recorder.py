@@ -22,7 +22,7 @@ from mig.homefs.mount import Layer, Mount
 from mig.homefs.server import HomeServer
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
-from mig.kernel import syscalls
+from mig.kernel import openers, syscalls
 from mig.messages.file_server import TrackFiles
 from mig.os_errors import shortage
 
@@ -61,6 +61,8 @@ class Recorder:
         self._began = 0
         self._is_frozen = False
         self._known: dict[tuple[int, ...], Entry] = {}
+        self._untimed: set[tuple[int, ...]] = set()
+        """The versions in ``_known`` that a write through a mapping would not change."""
 
     def track(self, m: TrackFiles) -> bytes:
         """Start or update tracking as ``m`` requests, and return the access records that could not be written.  Raises ``OSError``."""
@@ -132,11 +134,13 @@ class Recorder:
             e.use |= scratch[e.path].use if volatile else 0
             copy = e.size <= room[volatile] and (volatile or (e.use == READ and e.size <= LARGEST_INPUT))
             room[volatile] -= e.size * copy
-            if e.ctime and (before := known.get(e.version)) and before.whole and (not copy or copies.has(before)):
+            before, fd = known.get(e.version), held[e.path][1] if e.path in held else None
+            if e.ctime and before and before.whole and (not copy or (copies.has(before) and not self._is_stale(before, fd))):
                 e.digest, e.whole = before.digest, before.whole
             else:
-                self._read(e, held[e.path][1] if e.path in held else None, copies if copy else None)
+                self._read(e, fd, copies if copy else None)
             self._known[e.version] = e
+        self._untimed &= self._known.keys()
         self._tracker.unhashed |= {(e.dev, e.ino) for e in entries.values() if e.digest and not e.whole}
         if not self._is_frozen:
             self._tracker.hasher.wait(_HASHING_S)
@@ -191,20 +195,36 @@ class Recorder:
                     break
         return out, uncovered
 
-    def _read(self, e: Entry, held: int | None, copies: Copies | None) -> None:
-        """Set the digest of ``e`` and copy the file into ``copies``, if the job's user may read it."""
+    def _is_stale(self, e: Entry, held: int | None) -> bool:
+        """Return whether the file has changed under the same timestamps.  This reads it, so it is left out while the guest is frozen."""
+        if self._is_frozen or e.version not in self._untimed:
+            return False
+        with self._opened(e, held) as fd:
+            return fd >= 0 and digest(fd, e.size, whole=True) != e.digest
+
+    @contextlib.contextmanager
+    def _opened(self, e: Entry, held: int | None) -> Iterator[int]:
+        """Open the file of ``e`` as the job's user.  Yields -1 if it is gone or not readable."""
         with contextlib.ExitStack() as stack:
+            fd = -1
             try:
                 with acting_as(self._user):
                     found = syscalls.open_directly(e.path, _PATH) if held is None else os.open(f"/proc/self/fd/{held}", os.O_PATH)
                     stack.callback(os.close, found)
-                    if (os.stat(found).st_dev, os.stat(found).st_ino) != (e.dev, e.ino):
-                        return
-                    stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-            except OSError as error:  # gone just now, or not readable: size and mtime remain to be compared
+                    if (os.stat(found).st_dev, os.stat(found).st_ino) == (e.dev, e.ino):
+                        stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            except OSError as error:
                 if shortage(error):
                     raise
+            yield fd
+
+    def _read(self, e: Entry, held: int | None, copies: Copies | None) -> None:
+        """Set the digest of ``e`` and copy the file into ``copies``, if the job's user may read it."""
+        with self._opened(e, held) as fd:
+            if fd < 0:  # size and mtime remain to be compared
                 return
+            if not openers.has_timestamps(fd):
+                self._untimed.add(e.version)
             read = dataclasses.replace(e, digest=copies.add(fd, e.size) if copies else b"", whole=True)
             if not read.digest:
                 read.whole = e.size <= SMALL

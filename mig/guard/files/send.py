@@ -28,7 +28,7 @@ from mig.homefs import access_log
 from mig.homefs.undo.old_contents import Snapshot
 from mig.homefs.undo.records import Found
 from mig.homefs.undo.rollback.rights import acting_as
-from mig.kernel import ready, syscalls
+from mig.kernel import openers, ready, syscalls
 from mig.messages import replicas
 from mig.messages.message import M, read
 
@@ -201,7 +201,7 @@ class _Sending:
         changed, self._old = dict[Key, bytes](), old
         for key, content in self._table.contents.items():
             before = old.contents.get(key)
-            if before is not None and before.is_same(content):
+            if before is not None and before.is_same(content) and self._has_timestamps(key):
                 self._table.contents[key] = before
             else:
                 changed[key] = before.digests if before else b""
@@ -222,6 +222,16 @@ class _Sending:
         contents.end(self._conn)
         self._answer(replicas.Arrived)
         return self._sent
+
+    def _has_timestamps(self, key: Key) -> bool:
+        """Return whether the file's timestamps would show a write through a mapping."""
+        fact = self._seen.facts.get(key)
+        if (fact is not None and fact.text is not None) or (fd := self._open(key)) < 0:
+            return True
+        try:
+            return openers.has_timestamps(fd)
+        finally:
+            os.close(fd)
 
     def _answer(self, kind: type[M]) -> M:
         m = wire.recv(self._conn)

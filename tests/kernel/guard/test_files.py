@@ -3,6 +3,7 @@ on with them."""
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
 import subprocess
@@ -20,7 +21,7 @@ from mig.guard.files import send
 from mig.guard.files.store import Replica
 from mig.homefs import access_log
 from tests.support.kernel.guard_trial import brought_home, copied, copies, differences, fetched, results
-from tests.support.kernel.homefs_host import REPO, Home, Host, home, host
+from tests.support.kernel.homefs_host import REPO, Home, Host, home, host, served
 from tests.support.kernel.undo_picture import picture
 
 __all__ = ["home", "host"]
@@ -288,3 +289,18 @@ def test_what_the_guard_lacks_is_waited_for(home: Home, host: Host, kept: str) -
     assert {path for path in before | after if before.get(path) != after.get(path)} == {b"large", b"sub/hard"}, (
         "what the job has written there"
     )
+
+
+def test_a_write_through_a_mapping_on_a_tmpfs_is_replicated(kept: str) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as top, served(here=top) as home:
+        Path(top, "input").write_text("old")
+        home.ask("note use", file=f"{kept}/used")
+        home.host().run('open("input").read(); time.sleep(0.1)')
+        home.ask("mark", number=0, directory=f"{kept}/undo")
+        copied(Replica(f"{kept}/guard"), kept, 0, top)
+        with open(f"{top}/input", "r+b") as f, mmap.mmap(f.fileno(), 0) as mapped:
+            mapped[:] = mapped[:].upper()
+        home.ask("mark", number=1, directory=f"{kept}/undo")
+        copied(Replica(f"{kept}/guard"), kept, 1, top)
+    Replica(f"{kept}/guard").lay_out(Path(kept, "guard/tree"))
+    assert Path(kept, "guard/tree/input").read_text() == "OLD"

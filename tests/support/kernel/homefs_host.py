@@ -159,7 +159,7 @@ class Home(Place):
         if not here:
             here = tempfile.mkdtemp(prefix="mig-homefs-home-")
             os.chmod(here, 0o755)
-            os.mkdir(here + "/small")
+        os.makedirs(here + "/small", exist_ok=True)
         self.control, theirs = socket.socketpair()
         self.control.settimeout(PATIENCE)
         r, w = os.pipe()
@@ -204,9 +204,9 @@ class Home(Place):
 
 
 @contextlib.contextmanager
-def served(change: str = "") -> Iterator[Home]:
+def served(change: str = "", here: str = "") -> Iterator[Home]:
     """A home; see :class:`Home`."""
-    h = Home(change=change)
+    h = Home(change=change, here=here)
     try:
         yield h
     finally:
