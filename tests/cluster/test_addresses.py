@@ -23,9 +23,9 @@ def readdress(lab: LabUnderTest, node: str, last: int) -> str:
     return new
 
 
-def is_seen(lab: LabUnderTest, node: str, addr: str) -> None:
-    """The pool knows where the node is now."""
-    lab.wait_for(lambda: seen(lab, node) == addr, f"the pool sees {node} at {addr}")
+def is_seen(lab: LabUnderTest, node: str, addr: str, by: str = "n3") -> None:
+    """The node ``by`` knows where ``node`` is now."""
+    lab.wait_for(lambda: seen(lab, node, by) == addr, f"{by} sees {node} at {addr}")
 
 
 def let_addresses_change(lab: LabUnderTest) -> None:
@@ -40,9 +40,9 @@ def address(lab: LabUnderTest, node: str) -> str:
     return str(links[0]["addr_info"][0]["local"])
 
 
-def seen(lab: LabUnderTest, node: str) -> str:
-    """Its address to n3, "" when it does not live for n3."""
-    nodes = lab.ask("n3", "status")["nodes"]
+def seen(lab: LabUnderTest, node: str, by: str) -> str:
+    """Its address as ``by`` knows it, or "" if ``by`` does not take it for alive."""
+    nodes = lab.ask(by, "status")["nodes"]
     return next((str(n["addr"]) for n in nodes if n["name"] == node and n["state"] == "alive"), "")
 
 
@@ -107,8 +107,9 @@ def test_moves_between_machines_that_nobody_configured(own_lab: OwnLab) -> None:
         lab.run(node, "sed -i -E '/^(addr|interfaces|seeds)/d' /etc/mig/omdiscd.toml", check=True)
     for node in nodes:
         lab.restart_daemon(node)
-    for node in ("n1", "n2"):
-        is_seen(lab, node, address(lab, node))
+    for node in nodes:  # for its first second, each advertises the address of its default route
+        for by in (node, *nodes):
+            is_seen(lab, node, address(lab, node), by)
     with servant(lab) as guest:
         guest.do("import fcntl, random, subprocess; f = open('/tmp/readdressed', 'w', buffering=1); fcntl.flock(f, fcntl.LOCK_EX)")
         guest.do("import hashlib; data = random.randbytes(8 << 20); digest = hashlib.sha1(data).digest()")
