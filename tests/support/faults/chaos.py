@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import itertools
+import math
 import random
 import re
 import shutil
@@ -56,6 +57,9 @@ class Chaos:
         self._got: dict[Surviving, tuple[int, float]] = {}
         """How far each job is, and since when."""
         self._unanswered: list[str] = []
+        self._began: dict[Surviving, float] = {}
+        self._daemon_back = 0.0
+        """When the last restart of home's omdiscd ended; infinity during one."""
         self._numbers = itertools.count()
         self._over = threading.Event()
         for host in self.hosts:
@@ -70,7 +74,9 @@ class Chaos:
         mib = 0 if n % 3 else 5  # enough to travel beside the images
         make = Family if shape == "family" else Surviving
         options = self._options[kind] or (("-q", "-b") if shape == "family" else ())  # so that its processes are born in a cell
+        began = time.monotonic()
         job = make(self.lab, f"chaos-{self.seed}-{n}", *options, terminal=shape == "terminal", patience=1800, mib=mib)
+        self._began[job] = began
         job.let_end()
         return job
 
@@ -155,6 +161,10 @@ class Chaos:
     def _judge(self, job: Surviving, kind: str) -> None:
         r = job.result
         assert r is not None, self.tell(f"{job.directory} ({kind}) has not ended")
+        if self._began.pop(job) < self._daemon_back and r.returncode == 7 and "omdiscd is not running" in r.stdout + r.stderr:
+            assert not self._rounds(job.directory), self.tell(f"{job.directory} ({kind}) was refused, but has run")
+            self.seen["refused while omdiscd restarted"] += 1
+            return
         self._keep(job, r.stdout)
         outputs, files = job.outcome(r, self.expected)
         for output, expected in outputs:
@@ -289,8 +299,12 @@ class Chaos:
         node = self.random.choice([*self.hosts, HOME])
         self._note(f"omdiscd of {node}")
         self.seen["omdiscd"] += 1
+        if node == HOME:
+            self._daemon_back = math.inf
         enter.start_daemon(self.lab.lab, self.lab.lab.node(node))
         self.lab.wait_for(lambda: self.lab.path(node, "/run/mig/control.sock").exists(), f"omdiscd of {node} serves")
+        if node == HOME:
+            self._daemon_back = time.monotonic()
 
     def _helper(self) -> None:
         """But no agent, with which even a job with checkpoints ends."""
