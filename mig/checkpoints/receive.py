@@ -179,6 +179,8 @@ class CheckpointReceiver:
         self.warnings: list[str] = []
         """As in :class:`State`, like ``unreliable``; set with the manifest."""
         self.unreliable = False
+        self.frozen_at: tuple[float, clocks.Pair] | None = None
+        """The wall time and the guest's clocks at the mark.  Its pages may take minutes longer, while it runs again."""
         self.sync: Callable[[list[Any]], None] = lambda manifest: None
         """A callback that syncs the file copies that the manifest refers to."""
         self._pages: PageReceiver | None = None
@@ -188,6 +190,10 @@ class CheckpointReceiver:
     def progress(self) -> int:
         """A counter that grows as long as data arrives."""
         return self._pages.received if self._pages is not None else 0
+
+    def now(self) -> tuple[float, clocks.Pair]:
+        """Return the wall time and the guest's clocks."""
+        return time.time(), clocks.now(self._ahead())
 
     def abort(self, why: str) -> None:
         """Abort the checkpoint by shutting down the keeper's connection.  Idempotent, and callable from any thread."""
@@ -238,8 +244,9 @@ class CheckpointReceiver:
         images.forget_sizes(str(img))
         memory = await asyncio.to_thread(self._pages.finish, head.lacking) if self._pages is not None and head.lacking is not None else 0
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
-        state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
-        state.clocks, state.ahead, state.boot = list(clocks.now(self._ahead())), list(self._ahead()), pidfd.boot_id()
+        taken, its_clocks = self.frozen_at or self.now()
+        state = State(facts, taken, self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
+        state.clocks, state.ahead, state.boot = list(its_clocks), list(self._ahead()), pidfd.boot_id()
         state.files, state.warnings, state.unreliable = self.manifest, self.warnings, self.unreliable
         self.sync(self.manifest or [])
         size = self.kept.finish(self.number, state, memory)

@@ -260,6 +260,7 @@ class Checkpoints:
             if arrival is not None:
                 arrival.manifest = await self.files.manifest()
                 arrival.warnings, arrival.unreliable = self.warnings()
+                arrival.frozen_at = arrival.now()
         except (MigError, OSError, EOFError) as e:  # the keeper resumes the guest when no answer comes
             if marked is self._marked:
                 self._abort(failure(f"{self._guest.node.name} cannot log its changes to files", e, "it runs on").message)
