@@ -34,7 +34,7 @@ class Guest:
         self.keepers: Any = SimpleNamespace(current=self, listener=listener)
         self.requests: Any = SimpleNamespace(build=lambda *_: {})
         externals = SimpleNamespace(mark=lambda number: None)
-        self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
+        self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals, clock_offset=(0, 0))
         self.resources.shared_unlinked = lambda: asyncio.sleep(0, [])
 
     async def _ask(self, question: Any, *_: Any, **__: Any) -> Any:
