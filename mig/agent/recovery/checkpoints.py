@@ -112,6 +112,11 @@ class Checkpoints:
         self._keep = count
         self.kept.count = count or KEPT
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether :meth:`take` would have to wait for its turn."""
+        return self._one.locked()
+
     async def take(self) -> SaveResult:
         """Take a checkpoint now. Raises :class:`MigError`."""
         async with self._one:

@@ -161,6 +161,8 @@ class Supervisor:
                 await asyncio.sleep(_SETTLE_S)
             elif self._guard.left_s <= 0:
                 await self._guard.wait_for_permit()
+            elif self._checkpoints.is_busy:  # a requested checkpoint takes the place of this one
+                await asyncio.sleep(_SETTLE_S)
             else:
                 ahead = time.time() - clock()
                 try:
