@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,9 @@ log = logging.getLogger(__name__)
 Reply = Callable[[Message], Awaitable[None]]
 Order = Callable[[wire.Map, Reply], Awaitable[None]]
 
+_BACKLOG = 64
+"""Maximum number of events that wait for a subscriber."""
+
 
 class ControlSocket:
     """Serves the control socket at ``path`` until :meth:`close`. ``state`` returns the guest's current ``mosps`` row."""
@@ -33,12 +37,13 @@ class ControlSocket:
     def __init__(self, path: Path, state: Callable[[], GuestState], order: Order) -> None:
         self.path, self.state, self.order = path, state, order
         self._watching: set[socket.socket] = set()
+        self._unsent: deque[Event] = deque(maxlen=_BACKLOG)
         self._tasks = Tasks()
         self._locks: dict[socket.socket, asyncio.Lock] = {}
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
-    def start(self) -> None:
-        """Bind the socket, replacing a stale one, and start accepting. Only root may connect."""
+    def listen(self) -> None:
+        """Bind the socket, replacing a stale one. Only root may connect, and waits until :meth:`start`."""
         self.path.unlink(missing_ok=True)
         old = os.umask(0o077)
         try:
@@ -46,6 +51,11 @@ class ControlSocket:
         finally:
             os.umask(old)
         self._listener.listen(8)
+
+    def start(self) -> None:
+        """Start serving clients, after calling :meth:`listen` if that is not done."""
+        if not self._listener.getsockname():
+            self.listen()
         self._tasks.spawn(lasting(self._accept, 0.2))
         self._tasks.spawn(self._tick())
 
@@ -81,6 +91,8 @@ class ControlSocket:
                 if m.get("op") == Watch.op:
                     self._watching.add(s)
                     await self._send(s, State(state=self.state()).to_map())
+                    while self._unsent and s in self._watching:
+                        await self._send(s, self._unsent.popleft().to_map())
                 else:
                     self._tasks.spawn(self._order(m, s))
         except (EOFError, OSError):
@@ -105,8 +117,11 @@ class ControlSocket:
         await self.tell(State(state=self.state()))
 
     async def event(self, **event: Any) -> None:
-        """Send an event to all subscribers."""
-        await self.tell(Event(event=event))
+        """Send an event to all subscribers, or to the next one if omdiscd is not connected."""
+        if self._watching:
+            await self.tell(Event(event=event))
+        else:
+            self._unsent.append(Event(event=event))
 
     async def tell(self, m: Message) -> None:
         """Send a message to all subscribers."""

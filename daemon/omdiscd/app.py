@@ -158,7 +158,7 @@ class Daemon:
         self.services = ServiceManager(self.targets, self.spawner.pids, self.discovery.urgent)
         self.peers.flows = self.services.flows
         tables |= self.services.table() | MetricsReport(counters, self.targets, operations.rows, self.services.rows).table()
-        self.control = Control(paths.CONTROL, tables | processes.table())
+        self.control = Control(paths.CONTROL, tables | processes.table(), before=self.guests.refresh)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def me(self) -> NodeInfo:

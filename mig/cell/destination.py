@@ -314,14 +314,14 @@ class DestinationKeeper(KeeperBase):
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
-        word = await wire.arecv(self.conn)
-        if word.get("op") == Fill.op:
+        if (word := await wire.arecv(self.conn)).get("op") == Fill.op:
             word = await self._fill()
         go = self._expect(word, Go)
         await reach(Fault.BEFORE_RUNNING)
         if self.request.leased:
             await self._lease.begin(self.agent)
         cell.check()
+        self.watchers.listen()  # omdiscd can find the guest before it runs
         self.journal.write(RUNNING)  # accepted: the move can no longer be aborted
         self.network.go()  # before home is notified and sends its queued packets
         cell.dismiss()

@@ -40,6 +40,7 @@ class Link:
         self.inode = _inode(path)
         self.state: GuestState | None = None
         self.known = asyncio.Event()  # set with the first state
+        self.since = time.monotonic()
         self.closed = False
         self.dead = ""  # the last host that was reported to this agent as dead
         self._orders: dict[int, asyncio.Queue[wire.Map | None]] = {}
@@ -122,7 +123,19 @@ class Guests:
         for directory, role in ((paths.AGENTS, "agent"), (paths.KEEPERS, "keeper")):
             for f in directory.iterdir():
                 if f.suffix == ".sock" and f not in self._tasks and not self._follow_rename(f):
-                    self._tasks[f] = asyncio.ensure_future(self._serve(f, role))
+                    self._connect(f, role)
+
+    async def refresh(self) -> None:
+        """Find the keepers that are newer than the last scan, and wait for their states. Afterwards every running guest is known.
+
+        A keeper that does not report delays requests only during its first ``timeouts.LOCAL``.
+        """
+        with contextlib.suppress(OSError):  # out of descriptors: the periodic scan reports that
+            self.look()
+        for link in self.keepers():
+            if not link.known.is_set():
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(link.known.wait(), link.since + timeouts.LOCAL() - time.monotonic())
 
     def _follow_rename(self, path: Path) -> bool:
         """Return whether ``path`` is the new name of a connected socket, and file its link under that name."""
@@ -134,21 +147,24 @@ class Guests:
                 return True
         return False
 
-    async def _serve(self, path: Path, role: str) -> None:
-        loop = asyncio.get_running_loop()
+    def _connect(self, path: Path, role: str) -> None:
         s = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         try:
-            await asyncio.wait_for(loop.sock_connect(s, str(path)), timeouts.LOCAL())
-        except (OSError, TimeoutError) as e:
+            s.connect(str(path))  # a unix socket connects at once
+        except OSError as e:
             s.close()
             self._unreachable(path, e)
             return
         self._refused.pop(path, None)
         link = self.links[path] = Link(path, role, s)
+        self._tasks[path] = asyncio.ensure_future(self._serve(link))
+
+    async def _serve(self, link: Link) -> None:
+        path, role = link.path, link.role
         try:
             await link.send(Watch())
             while True:
-                m = await wire.arecv(s)
+                m = await wire.arecv(link.sock)
                 try:
                     self._message(link, m)
                 except (ValueError, TypeError) as e:  # a helper of another version; it is alive, so keep the connection
@@ -163,9 +179,8 @@ class Guests:
         if role == "agent" and not (path.exists() and link.state and _is_alive(link.state.helper)):  # else the next look finds it again
             self.on_agent_gone(int(path.stem), link.state)
 
-    def _unreachable(self, path: Path, e: BaseException) -> None:
-        self._tasks.pop(path, None)
-        if isinstance(e, FileNotFoundError):
+    def _unreachable(self, path: Path, e: OSError) -> None:
+        if not isinstance(e, ConnectionRefusedError):  # it is gone, or its owner lives and has a full backlog
             self._refused.pop(path, None)
         elif time.monotonic() - self._refused.setdefault(path, time.monotonic()) > _STALE:
             log.info("nobody listens on %s: removed", path)

@@ -22,7 +22,8 @@ SETTLED = 2.5
 class Reservation:
     """Capacity reserved for one process: ``k`` runnable threads and ``mem`` bytes, until monotonic time ``until``.
 
-    ``start`` marks a job that has not begun and transfers very little. ``pid`` is set once the process runs here.
+    ``start`` marks a job that has not begun and transfers very little. ``pid`` is set once the process runs here. ``is_foreign``
+    marks an arrival whose home is another node.
     """
 
     until: float
@@ -30,6 +31,7 @@ class Reservation:
     mem: int
     start: bool = False
     pid: int = 0
+    is_foreign: bool = False
 
 
 @record()
@@ -52,10 +54,10 @@ class Reservations:
         """Cancel the reservation with the key ``who``."""
         self.held.pop(who, None)
 
-    def come(self, now: float, keeper: int, who: str, mem: int) -> None:
+    def come(self, now: float, keeper: int, who: str, mem: int, *, is_foreign: bool = False) -> None:
         """Turn reservation ``who`` into an arrival in progress, tracked by the PID of its ``keeper``."""
         place = self.held.pop(who, Reservation(0, 1.0, mem))
-        self.arriving[keeper] = Reservation(now + ARRIVAL, place.k, mem, place.start)
+        self.arriving[keeper] = Reservation(now + ARRIVAL, place.k, mem, place.start, is_foreign=is_foreign)
 
     def tidy(self, now: float, running: dict[int, int], alive: Callable[[int], bool]) -> None:
         """Drop expired reservations and arrivals. ``running`` maps keeper PIDs to their guests' PIDs; ``alive`` tests whether a keeper

@@ -91,10 +91,13 @@ Handler = Callable[[Call], Awaitable[Mapping[str, Any]]]
 
 
 class Control:
-    """The server that dispatches requests on ``path`` to ``handlers`` by op. All users may connect; each handler checks permissions."""
+    """The server that dispatches requests on ``path`` to ``handlers`` by op. All users may connect; each handler checks permissions.
 
-    def __init__(self, path: Path, handlers: dict[str, Handler]) -> None:
-        self.path, self.handlers = path, handlers
+    ``before`` is awaited before each handler.
+    """
+
+    def __init__(self, path: Path, handlers: dict[str, Handler], *, before: Callable[[], Awaitable[None]] | None = None) -> None:
+        self.path, self.handlers, self._before = path, handlers, before
         self._private = Path(f"{path}.d", "s")  # short: the path of a socket has at most 107 bytes
         self._requests = Quota("user", "unanswered requests", limits.USER_REQUESTS)
         self._request_bytes = Quota("user", "bytes of unanswered requests", limits.USER_REQUEST_BYTES)
@@ -160,6 +163,8 @@ class Control:
             try:
                 handler = self._handler(call, body)
                 with self._requests.held(caller.uid), self._request_bytes.held(caller.uid, len(body)):
+                    if self._before is not None:
+                        await self._before()
                     await call.finish(await handler(call))
             except MigError as e:
                 if isinstance(e, OverLimit):

@@ -208,6 +208,7 @@ class PeerServer:
                     await self.steer(conn, nodes.Steer.from_map(m), peer)
                     return
                 if m.get("op") == nodes.AskProcesses.op and self.processes is not None:
+                    await self.guests.refresh()
                     await wire.asend(conn, **(await self.processes(nodes.AskProcesses.from_map(m))).to_map())
                     continue
                 if m.get("op") == AskFlows.op and self.flows is not None:
@@ -255,6 +256,11 @@ class PeerServer:
             self.places.hold(time.monotonic(), wish.who, wish.k, wish.mem, start=wish.start)
         return nodes.Reserved(ok=not reasons, reasons=reasons, wait=bool(wait) and len(reasons) == 1)
 
+    def _admitted(self) -> int:
+        """Count the other nodes' guests that run here or are in transit to this node."""
+        running = sum(1 for k in self.guests.keepers() if k.state and k.state.home != self.sampler.info.name)
+        return running + sum(1 for p in self.places.arriving.values() if p.is_foreign and not p.pid)
+
     def _hosted_mem(self) -> int:
         home = self.sampler.info.name
         return sum(k.state.rss for k in self.guests.keepers() if k.state and k.state.home != home)
@@ -271,7 +277,7 @@ class PeerServer:
         info, _, reserved = self.live(but=reservation(home.id, facts.pid) if home else "")
         if home is None:
             return None, info, [f"{info.name} does not know the home of the process yet, node {claimed.id}"]
-        reasons = admit(facts, home, info, self.config, hosted=info.guests, reserved_mem=reserved, hosted_mem=self._hosted_mem())
+        reasons = admit(facts, home, info, self.config, hosted=self._admitted(), reserved_mem=reserved, hosted_mem=self._hosted_mem())
         if not store:
             others = [n for n in self.nodes() if n.id != info.id and n.name != source and n.state == "alive" and n.accepting]
             reasons += compatibility.refusal(facts, home, info, others)
@@ -316,6 +322,6 @@ class PeerServer:
         if asked.store:
             return  # it takes neither CPU nor memory
         # count the guest before samples show it, so that the next query gets the true load
-        self.places.come(time.monotonic(), pid, who, facts.rss)
+        self.places.come(time.monotonic(), pid, who, facts.rss, is_foreign=home.id != info.id)
         self.sampler.loads.arrived()
         self.sampler.publish()

@@ -20,6 +20,7 @@ from omdiscd.requests.control import Control
 from omdiscd.requests.limits import MAX_REQUEST
 
 from mig import paths, wire
+from mig.control_socket import ControlSocket
 from mig.errors import NotPermitted
 from mig.messages.keeper_orders import Shelve
 from mig.messages.orders import Lock, Move
@@ -228,6 +229,23 @@ def test_agents_are_found_ordered_and_missed(run_dir: Path) -> None:
         assert {e["pid"] for e in events} == {100, 200}
         await keeper.die()
         await until(lambda: not guests.rows())
+
+    asyncio.run(main())
+
+
+def test_a_refresh_finds_a_new_keeper_and_its_earlier_events(run_dir: Path) -> None:
+    async def main() -> None:
+        events: list[dict[str, Any]] = []
+        guests = Guests(lambda: NodeInfo(1, "n1", "127.0.0.1"), events.append, lambda: None)
+        keeper = ControlSocket(paths.KEEPERS / "2-200-1.sock", lambda: row(200, "keeper", home="n2"), lambda m, reply: asyncio.sleep(0))
+        keeper.listen()
+        await keeper.event(t=1.0, kind="limits")
+        asyncio.get_running_loop().call_later(0.01, keeper.start)
+        await guests.refresh()
+        assert [r.pid for r in guests.rows()] == [200]
+        await until(lambda: events == [{"t": 1.0, "kind": "limits"}])
+        keeper.close()
+        await until(lambda: not guests.links)
 
     asyncio.run(main())
 
