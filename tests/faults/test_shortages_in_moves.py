@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import time
 
 import pytest
@@ -68,6 +69,34 @@ def test_a_guest_lists_a_directory_while_home_is_out_of_threads(lab: LabUnderTes
         time.sleep(ILL_S)
     lab.wait_for(lambda: not lab.alive(HOME, pid), "it ends")
     assert lab.output(HOME, pid).splitlines() == ["ready", "['entry']"]
+
+
+LOCKER = """
+import fcntl, os, time
+file = open("lock")
+print("ready", flush=True)
+while not os.path.exists("go"):
+    time.sleep(0.01)
+fcntl.flock(file, fcntl.LOCK_EX)
+print(os.path.exists("released"))
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_waits_for_a_lock_while_home_is_out_of_threads(lab: LabUnderTest) -> None:
+    lab.run(HOME, "mkdir /var/tmp/locker && touch /var/tmp/locker/lock", 1000, check=True)
+    directory = lab.path(HOME, "/var/tmp/locker")
+    with open(directory / "lock") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        pid = lab.spawn(HOME, ["mosrun", "-q", "-N", "n2", "/usr/bin/python3", "-c", LOCKER], 1000, cwd="/var/tmp/locker")
+        lab.wait_for(lambda: lab.output(HOME, pid), "it runs")
+        time.sleep(ILL_S)  # the timers of its start have ended
+        with no_pids(lab, HOME):
+            (directory / "go").touch()
+            time.sleep(ILL_S)
+        (directory / "released").touch()
+    lab.wait_for(lambda: not lab.alive(HOME, pid), "it ends")
+    assert lab.output(HOME, pid).splitlines() == ["ready", "True"]
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ import signal
 import threading
 from collections.abc import Callable
 
+from mig.homefs import threads
 from mig.kernel import syscalls as sc
 
 WAKE = signal.SIGUSR1
@@ -29,20 +30,20 @@ class Waiter:
         self._call, self._answer = call, answer
         self._cancelled = False
         self._done = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="lock-wait", daemon=True)
+        self._thread_id = 0
 
     def start(self) -> None:
-        self._thread.start()
+        threads.start("lock-wait", self._run)
 
     def cancel(self) -> None:
         """Interrupt the call, so that it answers EINTR unless it already has the lock, and wait until it has returned."""
         self._cancelled = True
         while not self._done.wait(0.002):  # a signal that comes just before the system call begins is lost: send another
-            if self._thread.native_id is not None:
-                sc.signal_thread(self._thread.native_id, WAKE)
+            if self._thread_id:
+                sc.signal_thread(self._thread_id, WAKE)
 
     def _run(self) -> None:
-        error = errno.EINTR
+        error, self._thread_id = errno.EINTR, threading.get_native_id()
         try:
             while not self._cancelled:
                 try:
