@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePath
 
 from mig import paths
@@ -14,13 +14,19 @@ from mig.homefs.credentials import Credentials
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
 from mig.homefs.server import HomeServer
 from mig.kernel import syscalls
+from mig.os_errors import shortage
 
 _OWN = ("/dev/", "/proc/")
 """Directories that a cell provides itself, even at home.  The validation of the images has already checked files in them."""
+_UNREACHABLE = (errno.ENOENT, errno.ENOTDIR, errno.EACCES)
+"""The errors after which CRIU cannot open the file either."""
 
 
 def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
-    """Return the paths in ``files`` (path, access bits) that the guest neither has permission for nor already holds with that access."""
+    """Return the paths in ``files`` (path, access bits) that the guest neither has permission for nor already holds with that access.
+
+    Raises the error of a shortage, which leaves the answer unknown.
+    """
     if server.guest.privileged:
         return []
     wanted = [(path, needs) for path, needs in files if not path.startswith(_OWN) or (server.is_view and path.startswith(paths.SHM))]
@@ -37,9 +43,8 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
                 closed.append((path, needs))
 
     # use a separate thread, because dropping capabilities is irreversible
-    thread = threading.Thread(target=as_guest, name="reopen")
-    thread.start()
-    thread.join()
+    with ThreadPoolExecutor(1, "reopen") as thread:
+        thread.submit(as_guest).result()
     return [path for path, needs in closed if not _held(server, path, needs)]
 
 
@@ -47,7 +52,9 @@ def _may(server: HomeServer, path: str, needs: int) -> bool:
     """Return whether the thread's credentials allow the access ``needs`` to ``path``."""
     try:
         fd = _directory_for(server, path) if needs & CHANGES else _open(server, path)
-    except OSError:
+    except (OSError, ValueError) as e:
+        if shortage(e):
+            raise
         return False
     try:
         file = f"/proc/self/fd/{fd}"
@@ -81,8 +88,10 @@ def _held(server: HomeServer, path: str, needs: int) -> bool:
         return False
     try:
         st = os.fstat(fd := _open(server, path))
-    except OSError as e:
-        return e.errno != errno.ELOOP
+    except (OSError, ValueError) as e:
+        if shortage(e):
+            raise
+        return isinstance(e, OSError) and e.errno in _UNREACHABLE
     os.close(fd)
     known = server.access((st.st_dev, st.st_ino))
     return known is not None and not (READS if needs & RUNS else needs) & ~known

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import re
 import stat
 import subprocess
@@ -206,3 +207,19 @@ def test_who_the_guest_is() -> None:
         assert Guest.of(s.pid, [s.pid, os.getpid()]).privileged
         s.kill()
     assert Guest.of(os.getpid(), [os.getpid()]).privileged
+
+
+def test_an_invalid_name_does_not_end_the_check_of_a_guest_that_comes_home(home: Home, host: Doctored) -> None:
+    names = [f"{home.here}/no\0name", f"{home.here}/secret"]
+    assert home.ask("refused", files=[(name, READS) for name in names])["files"] == names
+
+
+def test_files_do_not_pass_the_check_while_home_is_out_of_descriptors(home: Home, host: Doctored) -> None:
+    _, hard = limits = resource.prlimit(home.proc.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(home.proc.pid, resource.RLIMIT_NOFILE, (0, hard))
+    try:
+        answer = home.ask("refused", files=[(f"{home.here}/secret", READS)])
+    finally:
+        resource.prlimit(home.proc.pid, resource.RLIMIT_NOFILE, limits)
+    assert "error" in answer
+    assert home.ask("refused", files=[(f"{home.here}/mine", READS)])["files"] == []
