@@ -416,6 +416,11 @@ int behind_excludes(const struct conn *c)
 	return sender && sender != c && is_ours(c);
 }
 
+int behind_is_idle(const struct conn *c)
+{
+	return is_ours(c) && !is_busy(NULL);
+}
+
 static int may_return_locks(const struct conn *c)
 {
 	return locks.state == TO_RETURN && !is_due && !is_busy(c);

@@ -4,6 +4,8 @@
  * here. So while packets arrive in quick succession, the relay polls for the next one without sleeping, and yields the CPU to any other
  * task. Idle time is measured again every two seconds, while the relay sleeps normally. A burst that follows a silence uses the idle
  * time of that silence, because most bursts end before a new measurement would.
+ *
+ * The host's relay polls in the same way for the guest's next file request, which it can often answer itself.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -65,7 +67,7 @@ static int cpu_to_spare(long now)
 	return now < until;
 }
 
-void busy_poll_packet(void)
+void busy_poll_expect(void)
 {
 	carried = now_ns();
 }

@@ -447,8 +447,8 @@ static void serve(void)
 			if (c && !c->dead) {
 				note_event(c, &events[i]);
 				pump(c);
-				if (c->fuse > FUSE)
-					busy_poll_packet();
+				if (c->fuse > FUSE || behind_is_idle(c)) /* no polling for a reply of home's file server, which takes too long */
+					busy_poll_expect();
 			}
 			if (!c && !handle_command()) {
 				watchdog_fire();

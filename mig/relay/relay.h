@@ -118,6 +118,7 @@ int barrier_timeout(void);          /* release an overdue ticket; returns the mi
 void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */
 void behind_notify(int fd);                /* close fd when all writes so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
+int behind_is_idle(const struct conn *c);  /* whether it belongs to the mount, and no request of that waits for home */
 int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */
 size_t behind_request(struct conn *c, unsigned char *message, size_t n); /* as cache_request, which it calls; 0: answered or queued */
 size_t behind_reply(struct conn *c, unsigned char *message, size_t n);   /* as cache_reply, which it calls; 0: not for the kernel */
@@ -168,7 +169,7 @@ int confine(void); /* 0: some privilege could not be dropped; see errno */
 
 /* busy_poll.c */
 void busy_poll_prepare(void); /* before confine */
-void busy_poll_packet(void); /* note that a packet has arrived, so that another may follow soon */
+void busy_poll_expect(void); /* note that a packet or a request of the guest may follow soon */
 int busy_poll_wait(int epoll, struct epoll_event *events, int most, int timeout); /* as epoll_wait */
 
 /* stream.c */

@@ -55,7 +55,7 @@ int main(int argc, char **argv)
 		for (cpus = atof(argv[i + 2]); now < end; packets++) {
 			due = gap ? now + gap : end, slept = 0;
 			busy_poll_wait(-1, NULL, 1, -1);
-			busy_poll_packet();
+			busy_poll_expect();
 			awake += !slept;
 		}
 		printf("%f\n", (double)awake / packets);
