@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-_CODE = re.compile(rb".*\.(h|hh|hpp|tcc|a|o|pyc|mo|so(\.\d+)*)|ld\.so\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)")
+_CODE = re.compile(rb".*\.(h|hh|hpp|tcc|a|o|pyc|mo|so(\.\d+)*)|(ld\.so|gconv-modules)\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)")
 
 
 def is_code(name: bytes) -> bool:
