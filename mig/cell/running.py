@@ -239,9 +239,11 @@ class RunningKeeper(DestinationKeeper):
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
+        notices = []
         if self.probes is not None:
             await self.probes.flush()
-        notices = []
+            if warning := self.probes.take_warning(self.node.name):
+                notices.append(home.Notice(kind="error", text=warning, prints=True))
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))

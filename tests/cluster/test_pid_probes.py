@@ -1,4 +1,4 @@
-"""A guest that looks for a living process at home with ``kill -0`` gets a warning, and one that looks for its own does not."""
+"""A guest that looks for a living process at home with ``kill -0`` or pgrep gets a warning, and one that looks for its own does not."""
 
 from __future__ import annotations
 
@@ -35,3 +35,17 @@ def test_probes_for_its_own_processes_and_for_dead_ones_are_not(lab: Any) -> Non
         assert s.ask("all(map(exists, [os.getpid(), *(c.pid for c in children)]))")
         assert s.ask("[c.communicate() and exists(c.pid) for c in children]") == [False, False] and not s.ask(f"exists({dead})")
         assert s.end() == 0 and s.last_words() == ""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("search", ["pgrep -x tail", "ps -p $0"])
+def test_a_search_that_finds_no_process_is_reported(lab: Any, search: str) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"{search} >/dev/null || echo none", str(at_home)], 1000, check=True)
+    assert said.stdout == "none\n" and said.stderr.count("has found no process on n2") == 1
+
+
+@pytest.mark.thorough
+def test_a_search_that_finds_its_own_process_is_not(lab: Any) -> None:
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", "test -d /.cell && ps -o comm= -p $$; /bin/false; exit 0"], 1000, check=True)
+    assert (said.stdout, said.stderr) == ("sh\n", "")

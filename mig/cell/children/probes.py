@@ -1,7 +1,7 @@
 """Tell home which PIDs outside its cell a guest has probed with ``kill(pid, 0)``.
 
 The guest gets ESRCH for a process at home, and so takes that process's PID file for stale, or stops waiting for it. Home warns the user if
-such a process is alive.
+such a process is alive. What a search of /proc was looking for is unknown, so each one that finds nothing is reported.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class PidProbes:
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
         self._calls = local_calls.record_probes(cgroup)
+        self._searches = local_calls.count_empty_searches(cgroup)
         self._read_ns = 0
 
     async def run(self) -> None:
@@ -55,7 +56,16 @@ class PidProbes:
         if others := [pid for pid in others if not os.path.exists(f"{self._proc}/{pid}")]:  # or it has a placeholder
             await self._tell(Probed(pids=sorted(others)))
 
+    def take_warning(self, node: str) -> str:
+        """Return a warning, once, if a search for processes has found none on ``node``; else ""."""
+        if self._searches is None or not self._searches.read():
+            return ""
+        self._searches.close()
+        what = f"a search ({', '.join(local_calls.SEARCHERS)}) has found no process on {node}, where it sees only its own"
+        return f"{what}; if it looks for other programs, run it without moves or checkpoints"
+
     def close(self) -> None:
         """Stop recording. Idempotent."""
-        if self._calls is not None:
-            self._calls.close()
+        for tracer in (self._calls, self._searches):
+            if tracer is not None:
+                tracer.close()

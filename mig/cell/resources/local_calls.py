@@ -1,5 +1,5 @@
 """Trace the guest's system calls that the host's kernel executes without telling home: flock(2) on a directory, lseek(2),
-inotify_add_watch(2) and kill(2).
+inotify_add_watch(2) and kill(2). Also count its searches of the cell's /proc.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
+SEARCHERS = ("pgrep", "pkill", "pidof", "killall", "ps")
+"""The programs that search /proc, and exit with status 1 if no process matches."""
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -35,6 +37,12 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
 def record_probes(cgroup: Path) -> Recorder | None:
     """Record the PIDs to which kill(2) sends the signal 0."""
     return _record("syscalls/sys_enter_kill", "sig == 0 && pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+
+
+def count_empty_searches(cgroup: Path) -> Counter | None:
+    """Count the runs of :data:`SEARCHERS` that have found no process."""
+    names = " || ".join(f'comm == "{name}"' for name in SEARCHERS)
+    return _count("syscalls/sys_enter_exit_group", f"error_code == 1 && ({names})", cgroup=str(cgroup))
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
