@@ -84,7 +84,10 @@ class HostCgroups:
         return failures
 
     def _outside(self, group: Path) -> list[int]:
-        inside = {p for procs in group.rglob("cgroup.procs") for p in Cgroup(procs.parent).procs()}
+        inside = set[int]()
+        for below in Cgroup(group).subtree():
+            with contextlib.suppress(OSError):  # it was empty, and is removed
+                inside.update(Cgroup(below).procs())
         return [p for p in self._cell.guest_cgroup.procs() if p not in inside]
 
     def _group(self, controller: str) -> Path:

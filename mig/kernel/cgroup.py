@@ -101,6 +101,10 @@ class Cgroup:
         """Return the sorted PIDs of the members, without zombies and without processes outside our PID namespace."""
         return sorted({p for p in map(int, procfs.read(f"{self.path}/cgroup.procs").split()) if p})
 
+    def subtree(self) -> list[Path]:
+        """Return the paths of this group and its descendants. Unlike ``Path.rglob``, it tolerates groups that are removed meanwhile."""
+        return [Path(directory) for directory, _, _ in os.walk(self.path)]
+
     def cpu_s(self) -> float:
         """Return the CPU seconds that processes have used while they were in the group, including those that have exited."""
         return int(procfs.read(f"{self.path}/cpu.stat").split()[1]) / 1e6  # the first line is usage_usec

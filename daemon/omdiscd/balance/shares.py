@@ -51,7 +51,8 @@ class Shares:
         self.guest_weight: Callable[[int], float] = lambda count: float(_V2)
         """Returns the cgroup v2 weight of a new guest, given the number of guests on this node."""
         self._v1 = own_cgroup("cpu") or _v1_root()
-        self._groups: set[Path] = set(top.rglob(f"{PREFIX}*")) if (top := _v1_root()) is not None else set()
+        existing = Cgroup(top).subtree() if (top := _v1_root()) is not None else []
+        self._groups = {group for group in existing if group.name.startswith(PREFIX)}
         self._warned = False
 
     @property

@@ -67,3 +67,18 @@ def test_a_guest_s_cell_has_the_weight_and_one_of_idle_priority_none(tree: Path,
     (cell / "cpu.idle").write_text("1")
     x.apply([TargetWeight(me, (me,), 0.1, guest=True)])
     assert (cell / "cpu.weight").read_text() == "20"
+
+
+def test_omdiscd_starts_while_another_program_removes_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ours, theirs, scandir = tmp_path / "user" / f"{PREFIX}7", tmp_path / "ending.scope", os.scandir
+    ours.mkdir(parents=True)
+    theirs.mkdir()
+
+    def remove_first(path):
+        if str(path) == str(theirs) and theirs.exists():
+            theirs.rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_first)
+    monkeypatch.setattr(shares, "_v1_root", lambda: tmp_path)
+    assert make(tmp_path, ours, monkeypatch).used and not theirs.exists()

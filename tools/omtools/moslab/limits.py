@@ -88,8 +88,8 @@ def _kill(group: cgroup.Cgroup) -> None:
     try:
         group.kill(1.0)
     except TimeoutError:
-        for threads in group.path.rglob("cgroup.threads"):
-            for tid in map(int, threads.read_text().split()):
+        for below in group.subtree():
+            for tid in map(int, (below / "cgroup.threads").read_text().split()):
                 with contextlib.suppress(OSError):  # it has ended
                     _abort_mounts(tid)
         group.kill()
