@@ -346,7 +346,8 @@ def test_storing_that_fails_and_a_store_that_dies(nowhere: Any) -> None:
     (pid,) = counters(nowhere, 1)
     (faults / "before_running").write_text("fail")  # of its store, and then of its cell at home
     r = nowhere.run("n2", "mosctl expel")
-    assert r.returncode == 3 and row(nowhere, pid)["state"] == "frozen" and not stored(nowhere), r.stderr
+    assert r.returncode == 3 and r.stderr.count("of n1 is frozen") == 1, r.stderr
+    nowhere.wait_for(lambda: row(nowhere, pid)["state"] == "frozen" and not stored(nowhere), "no images are left between two attempts")
     (faults / "before_running").unlink()
     nowhere.wait_for(lambda: row(nowhere, pid)["state"] == "stored", "it is tried again by itself")
     (faults / "before_restore").write_text("fail")

@@ -41,7 +41,7 @@ AT_ONCE = 3
 """Guests evicted concurrently. A move waits more for helpers to start at both ends than for the network."""
 AT_ONCE_FAST = 8
 RETRY_S = 3.0
-"""Seconds before the eviction of a guest that no node accepted is retried."""
+"""The least seconds between the end of a failed eviction and its retry. After a longer attempt the pause is as long as that."""
 ASKED = 3
 """Maximum number of nodes that are asked to take a guest before it is sent home."""
 _UNKNOWN = 3
@@ -79,7 +79,7 @@ class Evictor:
         """The reasons why guests could not be evicted, by local PID."""
         self.listeners: list[Listener] = []
         self._busy: set[int] = set()
-        self._tried: dict[int, float] = {}
+        self._retry_at: dict[int, float] = {}
         self._unknown: Counter[int] = Counter()
         self._failing_since: dict[int, float] = {}
         self._wake = asyncio.Event()
@@ -96,7 +96,7 @@ class Evictor:
             self._flag.touch()
         self.wanted[who] = why
         self.fast = self.fast or fast
-        self._tried.clear()
+        self._retry_at.clear()
         self._wake.set()
 
     def stop(self, who: str) -> None:
@@ -125,9 +125,9 @@ class Evictor:
         return sum(k.state.rss for k in self.here() if k.state)
 
     @property
-    def busy(self) -> bool:
-        """Return whether an eviction is in progress. A guest's keeper may exit before the result of its move arrives."""
-        return bool(self._busy)
+    def busy(self) -> set[int]:
+        """The local PIDs of the guests that are being evicted. A guest's keeper may exit before the result of its move arrives."""
+        return set(self._busy)
 
     def look_soon(self) -> None:
         """Wake the evictor because a guest's state has changed."""
@@ -150,18 +150,17 @@ class Evictor:
         now, is_urgent = time.monotonic(), self.fast or QUEUE in self.wanted
         links = {k.state.host_pid: k for k in self.here() if k.state}
         self.stuck = {p: r for p, r in self.stuck.items() if p in links}
-        self._tried = {p: t for p, t in self._tried.items() if p in links}
+        self._retry_at = {p: t for p, t in self._retry_at.items() if p in links}
         self._unknown = Counter({p: n for p, n in self._unknown.items() if p in links})
-        for pid, k in links.items():
+        for pid, k in sorted(links.items(), key=lambda link: self._retry_at.get(link[0], 0.0)):
             assert k.state is not None
             if pid in self._busy or k.state.state in _IN_TRANSITION:
                 continue
             if not self.wanted:
                 if k.state.state == "frozen":
                     self._begin(pid, self._resume(k))
-            elif len(self._busy) < (AT_ONCE_FAST if is_urgent else AT_ONCE) and now - self._tried.get(pid, -RETRY_S) >= RETRY_S:
-                self._tried[pid] = now
-                self._begin(pid, self._evict(k, k.state))
+            elif len(self._busy) < (AT_ONCE_FAST if is_urgent else AT_ONCE) and now >= self._retry_at.get(pid, 0.0):
+                self._begin(pid, self._attempt(k, k.state))
 
     def _begin(self, pid: int, work: Any) -> None:
         async def do() -> None:
@@ -173,6 +172,14 @@ class Evictor:
 
         self._busy.add(pid)
         self._tasks.spawn(do())
+
+    async def _attempt(self, k: Link, state: GuestState) -> None:
+        began = time.monotonic()
+        try:
+            await self._evict(k, state)
+        finally:
+            now = time.monotonic()
+            self._retry_at[state.host_pid] = began + RETRY_S if SHUTDOWN in self.wanted else now + max(RETRY_S, now - began)
 
     async def _evict(self, k: Link, state: GuestState) -> None:
         me = self.targets.me().name

@@ -124,7 +124,7 @@ class AdminOrders:
             await item(left=self.evictor.running())
             while (
                 not news.empty()
-                or self.evictor.busy
+                or self.evictor.busy - frozen.keys()
                 or any(k.state and k.state.host_pid not in frozen for k in self.evictor.here())
                 or self._coming()
             ):
@@ -134,11 +134,13 @@ class AdminOrders:
                     report = await asyncio.wait_for(news.get(), _POLL_S)
                 except TimeoutError:
                     continue
-                frozen.pop(report["here"], None)
+                was_frozen = frozen.pop(report["here"], None) is not None
                 if report["outcome"] in ("arrived", "stored"):
                     moved += 1
                 else:
                     frozen[report["here"]] = report
+                    if was_frozen:
+                        continue
                 await item(**report, left=self.evictor.running())
         finally:
             self.evictor.listeners.remove(news.put_nowait)

@@ -32,7 +32,7 @@ async def drain(blocks: Blocks, evictor: Evictor, coming: Callable[[], bool]) ->
     """
 
     def occupied() -> bool:
-        return bool(evictor.here()) or evictor.busy or coming()
+        return bool(evictor.here() or evictor.busy) or coming()
 
     if not occupied() or not await asyncio.to_thread(systemd.stopping):
         return
