@@ -35,6 +35,8 @@ MODIFIES = "modifies"
 """The query whether a thread is in a call that would modify the file whose name it looks up."""
 IS_TOO_LONG = "long"
 """The query whether the host's kernel takes a thread's file for longer than ``name`` bytes. For lseek(2) the keeper corrects that first."""
+EXECUTES = "executes"
+"""The query whether any process of the guest has the file as its program."""
 STALE_OFFSET = "stale"
 """Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
 COMES_HOME = {

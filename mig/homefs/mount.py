@@ -19,7 +19,7 @@ from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
-from mig.homefs.coherence.contents import Once, SharingTracker
+from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
@@ -48,6 +48,7 @@ from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.special.watches import WatchLayer
+from mig.homefs.threads import Once
 from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.requests import UndoLayer
 

@@ -301,6 +301,7 @@ class Operations(NameOperations):
         fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
         f = self.handles.file(fh)
         self.nodes.mark_cached(r.node)
+        self._sharing.check_program(f.key, f.fd)
         if self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
             answer = partial(self._mapped.answer, f.key, f.fd, min(size, p.MAX_WRITE), offset)
             return Deferred(partial(self._mapped.touched, f.key, f.fd), answer)

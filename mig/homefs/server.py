@@ -17,12 +17,13 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
-from mig.homefs.callers import AskCaller, default_answer
+from mig.homefs.callers import EXECUTES, AskCaller, default_answer
 from mig.homefs.channel import Channel
 from mig.homefs.coherence import barrier, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
@@ -41,6 +42,7 @@ from mig.homefs.mount_rights import MountRights
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import databases, unlinked
 from mig.homefs.special.file_offsets import Descriptions
+from mig.homefs.special.programs import RunningPrograms
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, no_proxies
 from mig.homefs.special.socket_names import SavedSockets
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -126,7 +128,8 @@ class HomeServer:
         """Names of fenced mounts, which may not reconnect."""
         self.changes = DirectoryWatcher(self.mounts)
         self.unwritten = WritebackErrors(listener.unwritten)
-        self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened)
+        programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
+        self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 

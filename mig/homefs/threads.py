@@ -26,3 +26,17 @@ def start(name: str, work: Callable[..., object], *args: object, after_s: float 
                 log.warning("the guest's files wait until this node can start a thread: %s", e)
             time.sleep(RETRY_S)
     return timer.cancel
+
+
+class Once:
+    """A callback that runs at most once, whichever thread calls it first. That caller may give another one to run ``instead``."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self._call, self._lock = call, threading.Lock()
+        self.made = False
+
+    def __call__(self, instead: Callable[[], None] | None = None) -> None:
+        with self._lock:
+            made, self.made = self.made, True
+        if not made:
+            (instead or self._call)()

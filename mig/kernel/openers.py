@@ -27,7 +27,8 @@ FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT, FAN_UNLIMITED_QUEUE, FAN_UNLIMITED
 FAN_MARK_ADD, FAN_MARK_REMOVE = 0x1, 0x2
 FAN_CLOSE_WRITE, FAN_CLOSE_NOWRITE, FAN_Q_OVERFLOW, FAN_OPEN_PERM = 0x8, 0x10, 0x4000, 0x10000
 FAN_CLOSE = FAN_CLOSE_WRITE | FAN_CLOSE_NOWRITE
-FAN_ALLOW = 1
+FAN_CLASS_PRE_CONTENT = 0x8
+FAN_ALLOW, FAN_DENY, FAN_ERRNO_SHIFT = 1, 2, 24
 AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
 _RESPONSE = Struct("=iI")  # fd, response
@@ -160,8 +161,10 @@ class Openers:
     Raises ``OSError``: ``EMFILE`` if root has too many groups, ``ENOSYS`` or ``EINVAL`` if the kernel lacks permission events.
     """
 
-    def __init__(self) -> None:
-        flags = FAN_CLASS_CONTENT | FAN_CLOEXEC | FAN_NONBLOCK | FAN_UNLIMITED_QUEUE | FAN_UNLIMITED_MARKS
+    def __init__(self, *, denies: bool = False) -> None:
+        """``denies``: :meth:`deny` will be used."""
+        flags = FAN_CLASS_PRE_CONTENT if denies else FAN_CLASS_CONTENT
+        flags |= FAN_CLOEXEC | FAN_NONBLOCK | FAN_UNLIMITED_QUEUE | FAN_UNLIMITED_MARKS
         self.fd = int(_libc.fanotify_init(flags, os.O_RDONLY | os.O_CLOEXEC | os.O_LARGEFILE))
         if self.fd < 0:
             oserror("fanotify_init")
@@ -195,6 +198,15 @@ class Openers:
         finally:
             os.close(fd)
 
+    def deny(self, fd: int, error: int) -> None:
+        """Fail the blocked open of a permission event with ``error``, or before Linux 6.14 with ``EPERM``. Closes the event's ``fd``."""
+        try:
+            self._respond(fd, FAN_DENY | error << FAN_ERRNO_SHIFT)
+        except OSError:
+            self._respond(fd, FAN_DENY)
+        finally:
+            os.close(fd)
+
     def dismiss(self, event: Event) -> None:
         """Close the descriptor of ``event``, and only then let a blocked open proceed, so that it passes :func:`is_only_one`.
 
@@ -204,9 +216,9 @@ class Openers:
         if event.asks:
             self._respond(event.fd)
 
-    def _respond(self, fd: int) -> None:
+    def _respond(self, fd: int, response: int = FAN_ALLOW) -> None:
         try:
-            os.write(self.fd, _RESPONSE.pack(fd, FAN_ALLOW))
+            os.write(self.fd, _RESPONSE.pack(fd, response))
         except OSError as e:
             if e.errno != errno.ENOENT:  # whoever asked was killed meanwhile
                 raise
@@ -258,21 +270,19 @@ _TRIES = 50
 
 def opens_to_write(pid: int) -> bool:
     """Return whether a process that is blocked on a permission event is opening for writing. True also if that cannot be determined."""
+    return open_modes(pid) != {False}
+
+
+def open_modes(pid: int) -> set[bool]:
+    """Return, for each thread of such a process that is opening a file, whether it does so for writing. Empty if that is unknown."""
     known = _READS.get(os.uname().machine, {})
     for _ in range(_TRIES):
-        reads = running = False
         try:
-            for tid in procfs.threads(pid):
-                call = procfs.syscall(pid, tid)
-                if call is None:
-                    running = True  # it may be on its way into the wait
-                elif (at := known.get(call.nr)) is not None:
-                    if at >= 0 and call.args[at] & (os.O_ACCMODE | os.O_TRUNC):
-                        return True
-                    reads = True
+            calls = [procfs.syscall(pid, tid) for tid in procfs.threads(pid)]
         except OSError:
-            return True
-        if reads or not running:
-            return not reads
+            break
+        opens = [(call, at) for call in calls if call is not None and (at := known.get(call.nr)) is not None]
+        if opens or None not in calls:  # a running thread may be on its way into the wait
+            return {at >= 0 and bool(call.args[at] & (os.O_ACCMODE | os.O_TRUNC)) for call, at in opens}
         time.sleep(0.0002)
-    return True
+    return set()

@@ -693,6 +693,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``pipe``: is it opening a file?
     * ``locker``: is it flock(1) or a shell?
     * ``locked``: has any process of the guest locked a directory at home?
+    * ``executes``: is the file the program of any process of the guest?
     * ``long``: does the host's kernel take the file for longer than ``size``?
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
     """

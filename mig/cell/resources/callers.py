@@ -17,6 +17,7 @@ from mig.homefs.callers import (
     AT_POSITION,
     BY_DESCRIPTOR,
     BY_NAME,
+    EXECUTES,
     IS_TOO_LONG,
     LOCKED_DIRECTORY,
     MODIFIES,
@@ -25,6 +26,7 @@ from mig.homefs.callers import (
     STALE_OFFSET,
     WILL_LOCK,
 )
+from mig.homefs.inode_numbers import may_be
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
@@ -67,6 +69,8 @@ async def answer(
 async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: OffsetQueries | None) -> bool:
     if m.what == LOCKED_DIRECTORY:
         return await asyncio.to_thread(_has_locked_directory, guest.pids())
+    if m.what == EXECUTES:
+        return any(_executes(pid, m.ino) for pid in guest.pids())
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():
         return False
     if m.what == MUST_NOT_ENTER:
@@ -100,6 +104,13 @@ async def _call(tid: int) -> procfs.Syscall:
             return call
         await asyncio.sleep(0.002)
     return procfs.Syscall(-1, (), 0, 0)
+
+
+def _executes(pid: int, ino: int) -> bool:
+    try:
+        return may_be(libc.identity(f"/proc/{pid}/exe")[1], ino)
+    except (FileNotFoundError, ProcessLookupError, PermissionError):  # it is exiting
+        return False
 
 
 def _is_too_long(call: procfs.Syscall, tid: int, ino: int, size: int) -> bool:

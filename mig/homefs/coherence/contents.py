@@ -6,11 +6,12 @@ its only user again.
 
 While the guest only reads a file, a read lease reports writers.  While it writes, readers at home matter too, because they would miss
 its dirty mapped pages; fanotify permission events report both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files also get
-permission events, which come first.  Programs and libraries, which are often opened and rarely rewritten, get only the lease.
+permission events, which come first.  System programs and libraries, which are often opened and rarely rewritten, get only the lease.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
@@ -26,6 +27,8 @@ from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
 from mig.homefs.coherence.find_openers import Found, OpenerScanner
 from mig.homefs.guest import Key
+from mig.homefs.special.programs import RunningPrograms, is_binary
+from mig.homefs.threads import Once
 from mig.kernel import openers
 
 log = logging.getLogger(__name__)
@@ -51,25 +54,11 @@ REMOTE = {
     0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
 }  # fmt: skip
 """Network and cluster file systems, whose changes by other machines this kernel does not report (statfs(2), f_type)."""
-_INSTALLED = re.compile(r"/(usr|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
-"""Paths of programs and libraries."""
+_INSTALLED = re.compile(r"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
+"""Paths of the system's programs, and of libraries."""
 
 Revoke = Callable[[Key, Callable[[], None]], None]
 """A function that invalidates a file's cache on every host and then calls its second argument, in any thread."""
-
-
-class Once:
-    """A callback that runs at most once, whichever thread calls it first."""
-
-    def __init__(self, call: Callable[[], None]) -> None:
-        self._call, self._lock = call, threading.Lock()
-        self.made = False
-
-    def __call__(self) -> None:
-        with self._lock:
-            made, self.made = self.made, True
-        if not made:
-            self._call()
 
 
 class SharingTracker:
@@ -79,14 +68,15 @@ class SharingTracker:
     """
 
     def __init__(
-        self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
-    ) -> None:
+        self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
+        programs: RunningPrograms,
+    ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
         ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
         invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
         """
-        self._revoke, self._changes, self._opened = revoke, changes, opened
+        self._revoke, self._changes, self._opened, self._programs = revoke, changes, opened, programs
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
@@ -98,7 +88,7 @@ class SharingTracker:
         self._signals = openers.signals()
         self._events: openers.Openers | None = None
         try:
-            self._events = openers.Openers()
+            self._events = openers.Openers(denies=True)
         except OSError as e:
             log.warning("files that the guest writes are not cached, because opens by other processes cannot be watched: %s", e)
         self._thread = threading.Thread(target=self._listen, name="sharing", daemon=True)
@@ -120,6 +110,8 @@ class SharingTracker:
             self._release(use, writes=writes)
             raise
         self._register(use, fd, writes=writes)
+        if not writes:
+            self._programs.opened(use, fd)
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._may_be_mapped(use, fd)
         return fd
@@ -172,6 +164,15 @@ class SharingTracker:
         """Return whether the file is shared with home, so that hosts revalidate before each read."""
         use = self._uses.get(key)
         return use is not None and not use.undisturbed and self.cache_mode(key) is CacheMode.SHARED
+
+    def check_program(self, key: Key, fd: int) -> None:
+        """See :meth:`RunningPrograms.check`."""
+        if (use := self._uses.get(key)) is not None:
+            self._programs.check(use, fd)
+
+    def is_watched(self, key: Key) -> bool:
+        """Return whether opens of the file at home wait for the server's permission."""
+        return (use := self._uses.get(key)) is not None and use.watched
 
     def was_shared(self, key: Key) -> bool:
         """Return whether a process at home may have written the file since the guest opened it."""
@@ -437,10 +438,11 @@ class SharingTracker:
                 self._scan(use, after_s=SETTLE_S)
             return
         writes = openers.opens_to_write(e.pid)
+        if writes and s.st_mode & 0o111 and use.lease >= 0 and is_binary(e.fd) and openers.open_modes(e.pid) == {True}:
+            self._on_program_write(events, e, use)
+            return
         if writes:
-            with self._lock:
-                use.opened_for_writing(e.pid, time.monotonic())
-                self._drop_lease(use)
+            self._note_writer(use, e.pid)
         if not writes and not use.writers:
             events.allow(e.fd)  # two readers
             return
@@ -458,6 +460,25 @@ class SharingTracker:
         self._drop(use.key, allow)
         if not writes:
             self._may_map(use, e.pid)
+
+    def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState) -> None:
+        """Deny a writer's open of a program if the guest executes it."""
+        allow = Once(partial(events.allow, e.fd))
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow))
+
+        def answered(is_running: bool) -> None:
+            if is_running:
+                allow(instead=partial(events.deny, e.fd, errno.ETXTBSY))
+            elif not allow.made:  # after the timeout, the open has broken the lease
+                self._note_writer(use, e.pid)
+                self._revoke(use.key, allow)
+
+        self._programs.is_running(use, answered)
+
+    def _note_writer(self, use: FileState, pid: int) -> None:
+        with self._lock:
+            use.opened_for_writing(pid, time.monotonic())
+            self._drop_lease(use)
 
 
 def _release_lease(fd: int) -> None:

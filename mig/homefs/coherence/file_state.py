@@ -50,6 +50,7 @@ class FileState:
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
     scanned_at: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
+    program: tuple[int, int] | None = None  # size and mtime of an executable file: mig.homefs.special.programs
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when the file was last known to be shared
     generation: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file

@@ -33,6 +33,7 @@ from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.node import Version, settled, version
 from mig.homefs.operations import Deferred, Operations, Request
+from mig.homefs.special.programs import is_binary
 from mig.kernel import openers, syscalls
 
 MAX_NAMES = 1 << 16
@@ -245,6 +246,8 @@ class HostCacheLayer:
             return self._with_attributes(r, reply + contents) if contents else reply
         # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.  The kernel flushes no program.
         wanted, _ = p.OPEN_IN.unpack_from(r.body)
+        if wanted & p.FMODE_EXEC and self._sharing.is_watched((f := self._o.handles.file(handle)).key) and is_binary(f.fd):
+            return reply  # home can deny writes to a program only while it has it open
         if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE and self._track_open(r.node, wanted):
             r.unique |= p.CACHEABLE
         return reply

@@ -1,0 +1,45 @@
+"""A program that a guest executes cannot be overwritten at home, or else the guest's result is marked as unreliable."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+SETUP = r"""
+cd "$(mktemp -d -p /var/tmp)"; trap 'rm -r "$PWD"' EXIT; export LC_ALL=C
+cat > p.c <<'E'
+#include <stdio.h>
+#include <unistd.h>
+int main(void) { puts(V); fflush(stdout); fclose(fopen("runs", "w")); while (access("go", F_OK)) usleep(20000); puts(V); }
+E
+gcc -DV='"old"' p.c -o prog; gcc -DV='"new"' p.c -o new
+await() { until test -e $1; do sleep 0.05; done; }
+"""
+STARTS = {
+    "moved": "./prog & await runs; migrate $! n2 >&2 && migrate $! n3 >&2 || echo not moved",
+    "child": "mosrun -N n2 sh -c './prog; test -d /.cell' & await runs",
+}
+
+
+@pytest.mark.parametrize("start", [pytest.param("moved", marks=pytest.mark.thorough), "child"])
+def test_it_cannot_be_opened_for_writing(lab: Any, start: str) -> None:
+    said = lab.run("n1", f"{SETUP}{STARTS[start]}; cp new prog; cp prog copy; touch go; wait $! && cp new prog && ./prog", 1000)
+    assert (said.returncode, said.stdout.split()) == (0, ["old", "old", "new", "new"]), said.stderr
+    assert said.stderr.count("cp: ") == 1 and ("Text file busy" in said.stderr or "not permitted" in said.stderr)
+
+
+@pytest.mark.thorough
+def test_one_that_has_exited_can(lab: Any) -> None:
+    guest = "exec 3< prog; test -d /.cell && ./prog; touch ran; until test -e replaced; do sleep 0.05; done; ./prog"
+    at_home = "await ran; dd if=new of=prog oflag=nonblock status=none; touch replaced; wait $!"
+    said = lab.run("n1", f"{SETUP}touch go; mosrun -N n2 sh -c '{guest}' & {at_home}", 1000)
+    assert (said.returncode, said.stdout.split(), said.stderr) == (0, ["old", "old", "new", "new"], "")
+
+
+@pytest.mark.thorough
+def test_a_write_that_cannot_be_denied_is_reported(lab: Any) -> None:
+    """A file with the name of a library has no permission events, like those in /usr/bin."""
+    overwrite = "dd if=new of=prog.so conv=notrunc status=none; sleep 0.5"
+    said = lab.run("n1", f"{SETUP}mv prog prog.so; mosrun -N n2 ./prog.so & await runs; {overwrite}; touch go; wait $!", 1000)
+    assert said.returncode == 74 and said.stderr.count("prog.so was overwritten while it ran") == 1
