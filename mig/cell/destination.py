@@ -28,6 +28,7 @@ from mig.cell.lease import Lease
 from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources import databases, local_calls
+from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.proxies import Proxies
@@ -83,7 +84,7 @@ class DestinationKeeper(KeeperBase):
         super().__init__(conn, request, node)
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
-        self.directory_locks: Counter | None = None
+        self.call_warnings = CallWarnings(node.name)
         self.reuseport_programs: Counter | None = None
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
@@ -94,9 +95,7 @@ class DestinationKeeper(KeeperBase):
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
-        self.agreed = dataclasses.replace(
-            Agreement.of(self.facts, root_allowed=request.root_allowed), withheld=self.withheld.gids
-        )  # fmt: skip
+        self.agreed = dataclasses.replace(Agreement.of(self.facts, root_allowed=request.root_allowed), withheld=self.withheld.gids)
         self._prepared: PreparedCell | None = None
         self.proxies = Proxies(self.facts.externals, self.mode)
         self.semaphores = CellSemaphores(self.proxies, self.tell_agent, self._report_lost)
@@ -344,10 +343,11 @@ class DestinationKeeper(KeeperBase):
     def _trace_local_calls(self) -> None:
         cgroup = self.prepared.cell.guest_cgroup.path
         self.probes = PidProbes(cgroup, self.prepared.cell.init_pid, self.facts, self.children, self.tell_agent)
+        self.call_warnings.watch_processes(cgroup, f"/proc/{self.prepared.cell.init_pid}/root/proc")
         if self.request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if self.mode == "remote":
-            self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
+            self.call_warnings.watch_files(cgroup, self.prepared.device)
             self.watches = WatchMonitor(cgroup, self.prepared.root, self.prepared.device, self.tell_agent)
             self.offset_queries = OffsetQueries(cgroup, self.facts.shared_files) if self.facts.shared_files else None
 
@@ -482,7 +482,7 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        for tracer in (self.directory_locks, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
+        for tracer in (self.call_warnings, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
             if tracer is not None:
                 tracer.close()
         self.memory.close()

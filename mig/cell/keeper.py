@@ -135,7 +135,7 @@ class Keeper(RunningKeeper):
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
             case home.Caller() as caller:
-                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets, self.offset_queries))
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets, self.offset_queries, self.probes))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):

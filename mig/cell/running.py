@@ -239,21 +239,15 @@ class RunningKeeper(DestinationKeeper):
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
-        notices = []
         if self.probes is not None:
             await self.probes.flush()
-            if warning := self.probes.take_warning(self.node.name):
-                notices.append(home.Notice(kind="error", text=warning, prints=True))
+        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.call_warnings.take()]
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:
             notices.append(home.Notice(kind="error", text=self.positions.warnings.pop(0), prints=True))
         notices += [home.Notice(kind="error", text=ioctls.describe_missed_seek(path), prints=True) for path in self.stale_offsets.take()]
-        if self.directory_locks is not None and self.directory_locks.read():
-            self.directory_locks.close()
-            what = f"it has locked a directory on {self.node.name}, which did not exclude processes on other nodes"
-            notices.append(home.Notice(kind="error", text=f"{what}; lock a file instead, or run it at home (mosrun -h)", prints=True))
         for notice in notices:
             await self.tell_agent(notice)
 

@@ -39,6 +39,13 @@ EXECUTES = "executes"
 """The query whether any process of the guest has the file as its program."""
 STALE_OFFSET = "stale"
 """Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
+STALE_END, OVERWROTE_END = "appended", "overwrote"
+"""Not queries: the thread's write went to the host's end of the file, which is not home's, with or without O_APPEND. On the host it ends
+at offset ``name``.
+"""
+READS_PID = "pid"
+"""Not a query: the thread opens a PID file that names process ``name``."""
+WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",

@@ -30,6 +30,7 @@ class OpenFile:
     salt: int = 0  # changes the owners of its record locks: mig.homefs.special.databases
     is_renumbered: bool = False  # the guest opened it under another device number
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
+    split: tuple[int, int] | None = None  # where an append that the host may have split ended, there and at home
     no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 
     def duplicate(self) -> int:

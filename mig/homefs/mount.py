@@ -39,11 +39,13 @@ from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
 from mig.homefs.request import Request
+from mig.homefs.special.appends import AppendLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.open_names import OpenNameLayer
+from mig.homefs.special.pid_files import PidFileLayer
 from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -135,6 +137,7 @@ class Mount:
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
         self._truncation = TruncationLayer(self.operations, server.ask_caller)
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
+        self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -175,8 +178,9 @@ class Mount:
     def unpark(self, server: SharedState) -> None:
         """Serve the next guest."""
         self._is_inherited = True
+        maps_direct = self.operations.maps_direct
         self._begin(server)
-        self.operations.expires_only = True
+        self.operations.expires_only, self.operations.maps_direct = True, maps_direct
 
     @property
     def is_abandoned(self) -> bool:
@@ -187,6 +191,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
+        self.operations.table = self._appends.wrap(self._pid_files.wrap(self.operations.table))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:

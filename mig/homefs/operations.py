@@ -69,6 +69,7 @@ class Operations(NameOperations):
         self._has_warned = False
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
+        self.maps_direct = False  # it can map a file shared that bypasses its page cache (Linux 6.6)
         self.table: dict[int, Callable[[Request], bytes | int | Deferred]] = {
             p.LOOKUP: self.lookup, p.GETATTR: self.getattr, p.SETATTR: self.setattr, p.READLINK: self.readlink, p.SYMLINK: self.symlink,
             p.MKNOD: self.mknod, p.MKDIR: self.mkdir, p.UNLINK: self.unlink, p.RMDIR: self.rmdir, p.RENAME: self.rename,
@@ -83,6 +84,7 @@ class Operations(NameOperations):
     def init(self, r: Request) -> bytes:
         minor, offered = p.offered_flags(r.body)
         self.expires_only = bool(offered & p.HAS_EXPIRE_ONLY)
+        self.maps_direct = bool(offered & p.DIRECT_IO_ALLOW_MMAP)
         return p.init_out(minor, offered)
 
     def destroy(self, r: Request) -> bytes:
@@ -249,8 +251,8 @@ class Operations(NameOperations):
         node.handles += 1
         if node.regular and not reply & p.FOPEN_KEEP_CACHE:  # an overlay may have copied it up
             node.has_timestamps = openers.has_timestamps(fd)
-        if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
-            # bypass the host's page cache, whose idea of the end of the file is wrong when others append too
+        if flags & os.O_APPEND and (flags & os.O_WRONLY or (flags & os.O_RDWR and self.maps_direct)):
+            # bypass the host's page cache, which splits writes, and does not know the end of a file to which others append too
             reply = p.FOPEN_DIRECT_IO
         if node.regular and _to_be_bound(r, flags):
             reply = p.FOPEN_DIRECT_IO
@@ -298,11 +300,11 @@ class Operations(NameOperations):
         return same, changed
 
     def read(self, r: Request) -> int | Deferred:
-        fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
+        fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         f = self.handles.file(fh)
         self.nodes.mark_cached(r.node)
         self._sharing.check_program(f.key, f.fd)
-        if self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
+        if not flags & p.LOCKOWNER and self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
             answer = partial(self._mapped.answer, f.key, f.fd, min(size, p.MAX_WRITE), offset)
             return Deferred(partial(self._mapped.touched, f.key, f.fd), answer)
         return f.read_into(r.data[:size], offset)

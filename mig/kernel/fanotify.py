@@ -9,10 +9,13 @@ from struct import Struct
 from typing import NamedTuple
 
 from mig.kernel.libc import oserror
+from mig.kernel.ready import readable
+from mig.kernel.tracepoints import close_later
 
 FAN_Q_OVERFLOW = 0x4000
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
 _FAN_MARK_ADD, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x08000000, 0x40000000
+_FAN_ACCESS = 0x1
 _AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
 _INFO = Struct("=BBH8xI")  # info_type, pad, len, fsid, handle_bytes; then handle_type and the handle
@@ -76,3 +79,24 @@ class ChangeWatcher:
 
     def close(self) -> None:
         os.close(self._fd)
+
+
+class ListingDetector:
+    """Detects that a process reads the entries of ``directory``. The constructor needs root, and raises ``OSError``."""
+
+    def __init__(self, directory: str) -> None:
+        if (fd := int(_libc.fanotify_init(_FAN_CLOEXEC, os.O_RDONLY))) < 0:
+            oserror("fanotify_init")
+        self._fds = [fd]
+        if _libc.fanotify_mark(fd, _FAN_MARK_ADD, _FAN_ACCESS | _FAN_ONDIR, _AT_FDCWD, os.fsencode(directory)) < 0:
+            self.close()
+            oserror("fanotify_mark", directory)
+
+    def read(self) -> bool:
+        """Return whether that has happened; False after :meth:`close`."""
+        return bool(readable(*self._fds, seconds=0))
+
+    def close(self) -> None:
+        """Stop detecting. Idempotent."""
+        fds, self._fds = self._fds, []
+        close_later(fds)

@@ -66,7 +66,7 @@ class Counter:
     def close(self) -> None:
         """Stop counting. A thread closes the descriptors, because a tracepoint's last user waits for an RCU grace period. Idempotent."""
         fds, self._fds = self._fds, []
-        _close_later(fds)
+        close_later(fds)
 
 
 class Sample(NamedTuple):
@@ -97,7 +97,7 @@ class Recorder:
         try:  # a buffer that is mapped read-only is overwritten
             self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=mmap.PROT_READ) for fd in self._fds]
         except OSError:
-            _close_later(self._fds)
+            close_later(self._fds)
             raise
 
     @property
@@ -123,7 +123,7 @@ class Recorder:
         while self._rings:
             self._rings.pop().close()
         fds, self._fds = self._fds, []
-        _close_later(fds)
+        close_later(fds)
 
 
 def _attributes(event: str, flags: int, sample: int = 0, *, wakes: bool = False) -> bytes:
@@ -151,7 +151,7 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
             elif ctypes.get_errno() not in (errno.ENODEV, errno.ESRCH):  # an offline CPU, or a thread that has exited
                 oserror("perf_event_open", event)
     except OSError:
-        _close_later(fds)
+        close_later(fds)
         raise
     finally:
         if group >= 0:
@@ -159,7 +159,8 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
     return fds
 
 
-def _close_later(fds: list[int]) -> None:
+def close_later(fds: list[int]) -> None:
+    """Close, in a thread, descriptors whose release waits for an RCU grace period."""
     if fds:
         try:
             threading.Thread(target=_close, args=(fds,), name="tracepoint", daemon=True).start()

@@ -93,9 +93,11 @@ class Covered(Message, op="covered", by="the agent"):
 
 @record(frozen=True, kw_only=True)
 class Probed(Message, op="probed", by="the keeper"):
-    """The guest has sent the signal 0 to these PIDs, which are not in its cell."""
+    """The guest has sent a signal to these PIDs, which are not in its cell."""
 
     pids: list[int]
+    from_file: bool | None = None
+    """It has read them from a PID file instead."""
 
 
 FROM_KEEPER = (AskPids, Processes, Probed)

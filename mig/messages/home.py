@@ -696,13 +696,15 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``executes``: is the file the program of any process of the guest?
     * ``long``: does the host's kernel take the file for longer than ``size``?
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
+    * ``appended``, ``overwrote``: no question; its write went to the host's end of the file, which is not home's.
+    * ``pid``: no question; it opens a PID file.
     """
     tid: int
     """The thread's ID in the keeper's PID namespace."""
     ino: int
     """The inode number of the file or directory, as the host shows it."""
     size: int = 0
-    """For ``long``: the file's size at home."""
+    """For ``long``: the file's size at home. For ``appended``: the offset after the write, on the host. For ``pid``: the PID."""
 
 
 @record(frozen=True, kw_only=True)

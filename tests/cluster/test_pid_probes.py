@@ -1,4 +1,4 @@
-"""A guest that looks for a living process at home with ``kill -0`` or pgrep gets a warning, and one that looks for its own does not."""
+"""A guest that looks for a living process at home with kill or in /proc gets a warning, and one that looks for its own does not."""
 
 from __future__ import annotations
 
@@ -38,14 +38,31 @@ def test_probes_for_its_own_processes_and_for_dead_ones_are_not(lab: Any) -> Non
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("search", ["pgrep -x tail", "ps -p $0"])
+@pytest.mark.parametrize("search", ["pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail"])
 def test_a_search_that_finds_no_process_is_reported(lab: Any, search: str) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
     said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"{search} >/dev/null || echo none", str(at_home)], 1000, check=True)
-    assert said.stdout == "none\n" and said.stderr.count("has found no process on n2") == 1
+    assert said.stdout == "none\n" and said.stderr.count("has searched the processes on n2") == 1
 
 
 @pytest.mark.thorough
-def test_a_search_that_finds_its_own_process_is_not(lab: Any) -> None:
-    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", "test -d /.cell && ps -o comm= -p $$; /bin/false; exit 0"], 1000, check=True)
+def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", "test -d /.cell && ps -o comm= -q $$; /bin/false; exit 0"], 1000, check=True)
     assert (said.stdout, said.stderr) == ("sh\n", "")
+
+
+@pytest.mark.thorough
+def test_a_pid_file_of_a_process_at_home_is_reported(lab: Any) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    check = "test -d /proc/$(cat /tmp/probed.pid) || echo stale; rm /tmp/probed.pid"
+    said = lab.run("n1", f"echo {at_home} > /tmp/probed.pid; mosrun -N n2 sh -c '{check}'", 1000, check=True)
+    assert said.stdout == "stale\n" and f"on n2 it has read the PID file of process {at_home} and cannot see it" in said.stderr
+    said = lab.run("n1", f"mosrun -N n2 sh -c 'test -d /.cell && echo $$ > /tmp/probed.pid; {check}'", 1000, check=True)
+    assert (said.stdout, said.stderr) == ("", "")
+
+
+@pytest.mark.thorough
+def test_a_signal_that_misses_a_process_at_home_is_reported(lab: Any) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"kill {at_home} 2>/dev/null || true"], 1000, check=True)
+    assert f"it was told that process {at_home} does not exist" in said.stderr

@@ -141,18 +141,19 @@ class Children:
             case Processes() as scan:
                 if k.epoch == self._guest.life.epoch and not self._is_closed:
                     self._on_scan(k.epoch, scan)
-            case Probed(pids=pids):
-                self._on_probes(pids)
+            case Probed(pids=pids, from_file=from_file):
+                self._on_probes(pids, from_file=bool(from_file))
             case _:
                 return False
         return True
 
-    def _on_probes(self, pids: list[int]) -> None:
+    def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""
         others = set(pids) - {self._guest.pid, *self.pids()} if not self._has_missed_process else ()
         if alive := [pid for pid in others if procfs.state(pid) not in (None, "Z")]:
             self._has_missed_process = True
-            what = f"on {self._guest.row.where} it was told that process {min(alive)} does not exist, although that runs at home"
+            missed = "has read the PID file of process {} and cannot see it" if from_file else "was told that process {} does not exist"
+            what = f"on {self._guest.row.where} it {missed.format(min(alive))}, although that runs at home"
             self.report_and_warn(f"{what}; if it relies on PID files or waits for other programs, run it without moves or checkpoints")
 
     def _on_scan(self, epoch: int, scan: Processes) -> None:

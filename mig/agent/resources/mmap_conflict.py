@@ -20,7 +20,7 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, IS_TOO_LONG
+from mig.homefs.callers import COMES_HOME, WITH_NUMBER
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -137,7 +137,7 @@ class ConflictResolver:
         await self._wait_for_move()
         on = False
         if self._can_ask:
-            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=int(m.name) if m.what == IS_TOO_LONG else 0)
+            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=int(m.name) if m.what in WITH_NUMBER else 0)
             with contextlib.suppress(TimeoutError):
                 on = await asyncio.wait_for(self._ask(question), timeouts.FACTS() if self._guest.life.is_busy else None)
         comes = on and m.what in COMES_HOME

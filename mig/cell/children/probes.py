@@ -1,7 +1,7 @@
-"""Tell home which PIDs outside its cell a guest has probed with ``kill(pid, 0)``.
+"""Tell home which PIDs outside its cell a guest has probed with kill(2), or read from a PID file.
 
 The guest gets ESRCH for a process at home, and so takes that process's PID file for stale, or stops waiting for it. Home warns the user if
-such a process is alive. What a search of /proc was looking for is unknown, so each one that finds nothing is reported.
+such a process is alive.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ class PidProbes:
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
         self._calls = local_calls.record_probes(cgroup)
-        self._searches = local_calls.count_empty_searches(cgroup)
         self._read_ns = 0
 
     async def run(self) -> None:
@@ -46,26 +45,20 @@ class PidProbes:
             await asyncio.sleep(_PAUSE_S)
 
     async def flush(self) -> None:
-        """Report the probes since the last time, except those for the guest's own processes, which may have exited."""
+        """Report the probes since the last time."""
         samples = list(self._calls.read(self._read_ns)) if self._calls is not None else []
         self._read_ns = max((sample.time_ns + 1 for sample in samples), default=self._read_ns)
+        await self.report({sample.values[0] for sample in samples})
+
+    async def report(self, pids: set[int], *, from_file: bool = False) -> None:
+        """Report ``pids``, except those of the guest's own processes, which may have exited."""
         if (current := self._children.pid_range) is not None:
             self._ranges.add(current)
-        pids = {sample.values[0] for sample in samples} - self._arrived
-        others = [pid for pid in pids if not any(own.has(pid) for own in self._ranges)]
+        others = [pid for pid in pids - self._arrived if not any(own.has(pid) for own in self._ranges)]
         if others := [pid for pid in others if not os.path.exists(f"{self._proc}/{pid}")]:  # or it has a placeholder
-            await self._tell(Probed(pids=sorted(others)))
-
-    def take_warning(self, node: str) -> str:
-        """Return a warning, once, if a search for processes has found none on ``node``; else ""."""
-        if self._searches is None or not self._searches.read():
-            return ""
-        self._searches.close()
-        what = f"a search ({', '.join(local_calls.SEARCHERS)}) has found no process on {node}, where it sees only its own"
-        return f"{what}; if it looks for other programs, run it without moves or checkpoints"
+            await self._tell(Probed(pids=sorted(others), from_file=from_file or None))
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
-        for tracer in (self._calls, self._searches):
-            if tracer is not None:
-                tracer.close()
+        if self._calls is not None:
+            self._calls.close()

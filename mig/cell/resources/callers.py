@@ -9,6 +9,7 @@ import os
 from collections.abc import Awaitable, Callable
 
 from mig import losses
+from mig.cell.children.probes import PidProbes
 from mig.cell.guest import Guest
 from mig.cell.resources.local_calls import StaleOffsets
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -23,6 +24,9 @@ from mig.homefs.callers import (
     MODIFIES,
     MUST_NOT_ENTER,
     OPENS_PIPE,
+    OVERWROTE_END,
+    READS_PID,
+    STALE_END,
     STALE_OFFSET,
     WILL_LOCK,
 )
@@ -50,8 +54,9 @@ _NO_OFFSET = (1 << 64) - 1
 
 
 async def answer(
-    guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets, queries: OffsetQueries | None
-) -> None:
+    guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets, queries: OffsetQueries | None,
+    probes: PidProbes | None,
+) -> None:  # fmt: skip
     """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's.
 
     An answer is sent even after an unexpected error, because the thread would otherwise wait forever.
@@ -59,7 +64,10 @@ async def answer(
     on = False
     try:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            on = await _evaluate(guest, m, offsets, queries)
+            if m.what != READS_PID:
+                on = await _evaluate(guest, m, offsets, queries)
+            elif probes is not None:
+                await probes.report({m.size}, from_file=True)
     except Exception as e:
         log.exception("the query %r about thread %d failed", m.what, m.tid)
         losses.report(f"one of its file operations could not be inspected ({e}), and may have had another result than at home")
@@ -78,9 +86,17 @@ async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: Off
     if m.what == STALE_OFFSET:
         await asyncio.to_thread(offsets.watch, m.tid, m.ino)
         return False
+    if m.what == STALE_END:
+        await asyncio.to_thread(offsets.watch_append, m.tid, m.ino, m.size)
+        return False
     if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
         return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
     call = await _call(m.tid)
+    if m.what == OVERWROTE_END:
+        if call.nr == _PWRITEV2 and call.args[5] & os.RWF_APPEND:
+            path = os.readlink(f"/proc/{m.tid}/fd/{call.args[0]}")
+            losses.report(f"its write with RWF_APPEND has overwritten what another process had appended to {path}")
+        return False
     if m.what == OPENS_PIPE:
         return _opens(call, without=os.O_PATH)
     if m.what == MODIFIES:

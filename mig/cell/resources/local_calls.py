@@ -1,6 +1,4 @@
-"""Trace the guest's system calls that the host's kernel executes without telling home: flock(2) on a directory, lseek(2),
-inotify_add_watch(2) and kill(2). Also count its searches of the cell's /proc.
-"""
+"""Trace the guest's system calls that the host's kernel executes without telling home: lseek(2), inotify_add_watch(2) and kill(2)."""
 
 from __future__ import annotations
 
@@ -11,22 +9,16 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from mig.kernel import procfs, tracepoints
+from mig.kernel import procfs
 from mig.kernel.tracepoints import Counter, Recorder
 
 log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
-SEARCHERS = ("pgrep", "pkill", "pidof", "killall", "ps")
-"""The programs that search /proc, and exit with status 1 if no process matches."""
+_MAX_APPENDS = 16
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
-
-
-def count_directory_locks(device: int) -> Counter | None:
-    """Count the locks that this kernel grants on the mount ``device``. Those of regular files are home's and never get there."""
-    return _count("filelock/flock_lock_inode", f"s_dev == {tracepoints.kernel_device(device)} && ret == 0")
 
 
 def record_new_watches(cgroup: Path) -> Recorder | None:
@@ -35,14 +27,8 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
 
 
 def record_probes(cgroup: Path) -> Recorder | None:
-    """Record the PIDs to which kill(2) sends the signal 0."""
-    return _record("syscalls/sys_enter_kill", "sig == 0 && pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
-
-
-def count_empty_searches(cgroup: Path) -> Counter | None:
-    """Count the runs of :data:`SEARCHERS` that have found no process."""
-    names = " || ".join(f'comm == "{name}"' for name in SEARCHERS)
-    return _count("syscalls/sys_enter_exit_group", f"error_code == 1 && ({names})", cgroup=str(cgroup))
+    """Record the PIDs to which kill(2) sends a signal."""
+    return _record("syscalls/sys_enter_kill", "pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
@@ -73,7 +59,7 @@ class StaleOffsets:
     """
 
     def __init__(self) -> None:
-        self._counters: dict[tuple[int, int], tuple[Counter, str]] = {}  # by PID and inode, with the file's path
+        self._counters: dict[tuple[int, ...], tuple[Counter, str]] = {}  # by PID, inode and an append's offset, with the file's path
 
     def watch(self, tid: int, ino: int) -> None:
         """Count the calls of the process of ``tid`` on its descriptors of the file ``ino``. Blocking. Raises ``ProcessLookupError``."""
@@ -84,14 +70,24 @@ class StaleOffsets:
             if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
                 self._counters[pid, ino] = counter, found[0].target
 
+    def watch_append(self, tid: int, ino: int, offset: int) -> None:
+        """Count the calls of ``tid`` that return ``offset``, where the host wrongly takes its append to have ended. Like :meth:`watch`."""
+        paths = [d.target for d in procfs.descriptors(tid).values() if d.ino == ino and d.target.startswith("/")]
+        if not paths or (tid, ino, offset) in self._counters:
+            return
+        if counter := _count("syscalls/sys_exit_lseek", f"ret == {offset}", threads=[tid], until_exec=True):
+            self._counters[tid, ino, offset] = counter, paths[0]
+
     def take(self) -> set[str]:
         """Return the paths of the files with such a call since the last time."""
         paths = set()
-        for key, (counter, path) in self._counters.copy().items():
+        counters = self._counters.copy()
+        outdated = [key for key in counters if key[2:]][:-_MAX_APPENDS]
+        for key, (counter, path) in counters.items():
             has_exited = procfs.state(key[0]) in (None, "Z")
             if counter.read():
                 paths.add(path)
-            if has_exited or path in paths:
+            if has_exited or path in paths or key in outdated:
                 self._counters.pop(key)[0].close()
         return paths
 

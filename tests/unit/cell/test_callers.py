@@ -20,6 +20,6 @@ def test_an_unexpected_error_is_answered_and_reported():
     async def tell(m):
         told.append(m)
 
-    eventloop.run(callers.answer(Guest(), Caller(id=7, what=LOCKED_DIRECTORY, tid=1, ino=1), tell, None, None))
+    eventloop.run(callers.answer(Guest(), Caller(id=7, what=LOCKED_DIRECTORY, tid=1, ino=1), tell, None, None, None))
     assert told == [Answer(id=7, on=False)]
     assert [loss for loss in losses.take() if "Too many open files" in loss]
