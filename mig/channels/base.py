@@ -285,6 +285,10 @@ class Sink:
                 f.set_result(None)
         self._flushed.clear()
 
+    def next_size(self) -> int:
+        """Return the most bytes for the next write."""
+        return MAX_PAYLOAD
+
     def write_some(self, data: bytes) -> int:
         """Do one non-blocking write; return how many bytes of ``data`` it consumed."""
         return os.write(self.fd, data)
@@ -293,7 +297,7 @@ class Sink:
         written = 0
         try:
             while self._buffer.size:
-                n = self.write_some(self._buffer.peek(MAX_PAYLOAD))
+                n = self.write_some(self._buffer.peek(self.next_size()))
                 self._buffer.drop(n)
                 written += n
         except (BlockingIOError, InterruptedError):

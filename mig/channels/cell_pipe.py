@@ -10,13 +10,14 @@ import socket
 from collections.abc import Callable, Iterable
 
 from mig.channels import demand
-from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink, Source
+from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
 from mig.channels.link import Link
 from mig.channels.offload import PipeLink
 from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
+from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
 
 
@@ -89,10 +90,14 @@ class CellOutput(CellPipe):
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
-        self._source: Source = Source(fd, self._stream, self._end, self._link.is_batching)
+        self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
         self._is_synced = True
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+
+    def share(self) -> None:
+        """Keep the guest's writes atomic, because home's pipe has other writers. An offload lasts until the next :meth:`sync`."""
+        self._source.keep_runs()
 
     def start(self) -> None:
         """Start forwarding the guest's output."""
@@ -140,6 +145,8 @@ class CellOutput(CellPipe):
 
     def _stream(self, data: bytes) -> None:
         self._is_synced = False
+        if self._source.runs is not None:
+            return self._link.send_each(self._source.runs)
         self._link.stream(data)
         self._link.offload_source(self._source)
 
@@ -348,10 +355,13 @@ def cell_pipe(
     """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
     :meth:`CellPipe.start`.
 
-    ``sock`` is the connection to the home agent. ``prefix``, ``shared`` and ``pids`` (the guest's PIDs on this node) matter only for
-    "r". For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
+    ``sock`` is the connection to the home agent. ``prefix`` and ``pids`` (the guest's PIDs on this node) matter only for "r".
+    For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":
         return CellInput(fd, sock, prefix, shared, pids, ends, on_lost)
-    return CellOutput(fd, sock, ends, on_lost)
+    output = CellOutput(fd, sock, ends, on_lost)
+    if shared:
+        output.share()
+    return output

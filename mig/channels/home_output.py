@@ -14,6 +14,7 @@ from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_end import HomePipe, placeholder_pipe
 from mig.channels.offload import PipeLink
 from mig.channels.output_dedup import OutputDedup
+from mig.channels.records import RunSink
 
 
 class HomeOutput(HomePipe):
@@ -23,6 +24,8 @@ class HomeOutput(HomePipe):
     """
 
     _link: PipeLink | None
+    is_shared = False
+    """Whether the pipe has other writers. It is not offloaded then, because the relay does not keep the boundaries of frames."""
 
     def __init__(
         self, fd: int, on_closed: Callable[[], None], on_lost: Callable[[Exception], None], on_differs: Callable[[int, str], None]
@@ -44,7 +47,7 @@ class HomeOutput(HomePipe):
                 raise
             self.closed = True
         else:
-            self._sink = Sink(own, self._on_written, self._broken)
+            self._sink = RunSink(own, self._on_written, self._broken)
             self._watch = HangupWatch(own, self._broken)
 
     @property
@@ -146,7 +149,7 @@ class HomeOutput(HomePipe):
 
     def _grant_credit(self) -> None:
         link, sink = self._link, self._sink
-        if link is not None and sink is not None and self._dedup is None and link.offload_sink(sink, self._window.due):
+        if link is not None and sink is not None and self._dedup is None and not self.is_shared and link.offload_sink(sink, self._window.due):
             return
         self._window.replenish(self._sink.pending if self._sink is not None else 0, self._left)
 

@@ -31,4 +31,6 @@ def home_pipe(
     """
     if direction == "r":
         return HomeInput(fd, shared, on_closed, on_lost)
-    return HomeOutput(fd, on_closed, on_lost, on_differs)
+    output = HomeOutput(fd, on_closed, on_lost, on_differs)
+    output.is_shared = shared
+    return output

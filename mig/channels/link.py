@@ -51,6 +51,14 @@ class Link:
             self._queue(kind, payload)
             self._send_queued()
 
+    def send_each(self, payloads: list[bytes]) -> None:
+        """Queue a DATA frame for each payload, and send them together."""
+        if self.open:
+            self._frame_batch()
+            for payload in payloads:
+                self._queue(Kind.DATA, payload)
+            self._send_queued()
+
     def stream(self, data: bytes) -> None:
         """Send bytes of a stream as DATA frames, whose boundaries carry no meaning.
 

@@ -26,8 +26,8 @@ enum {
 enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19, SIGRTMAX = 64, SIG_UNBLOCK = 1, SIG_SETMASK = 2, SIGSET_BYTES = 8 };
 enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000, EAGAIN = 11, EINTR = 4 };
 enum { RLIMIT_CORE = 4, PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
-enum { PIPES = 32, CHUNK = 65536, HEAD = 16, PIPE_BUF = 4096 };
-enum mode { UNUSED, READS, WRITES, WRITES_WITH_OTHERS };
+enum { PIPES = 32, CHUNK = 65536, HEAD = 16 };
+enum mode { UNUSED, READS, WRITES };
 
 struct pollfd { int fd; short events, revents; };
 struct packet { unsigned char op, pad[3]; int a; L b; char data[CHUNK]; };
@@ -112,23 +112,12 @@ static void close_pipe(int i)
 	pipes[i].mode = UNUSED, fds[i].fd = -1;
 }
 
-/* Beside other writers only writes up to PIPE_BUF are atomic.  The child's own write boundaries are not known, so lines stand for them. */
-static L next_write(const struct pipe *p)
-{
-	L size = p->size - p->done;
-	if (p->mode != WRITES_WITH_OTHERS || size <= PIPE_BUF)
-		return size;
-	for (size = PIPE_BUF; size && p->data[p->done + size - 1] != '\n'; size--)
-		;
-	return size ? size : PIPE_BUF;
-}
-
 static void serve_writer(int i)
 {
 	struct pipe *p = pipes + i;
 	L n = fds[i].revents & POLLERR ? -1 : 0;
 
-	while (n >= 0 && p->done < p->size && (n = sc(WRITE, fds[i].fd, (L)(p->data + p->done), next_write(p), 0)) > 0)
+	while (n >= 0 && p->done < p->size && (n = sc(WRITE, fds[i].fd, (L)(p->data + p->done), p->size - p->done, 0)) > 0)
 		p->done += n;
 	if (n == -EAGAIN || n == -EINTR)
 		return;

@@ -283,7 +283,7 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) ->
         others = scene.held.get(target, [])
         if direction == "rw":
             continue  # both ends are inside; those that others hold too are among the reasons
-        shared = direction == "r" and any("r" in h.access for h in others)
+        shared = any(direction in h.access for h in others)
         capacity = _capacity(outer[inside[0][0]], inside[0][1])
         e = External(known.get(key, len(out)), "pipe", key, direction, inside, shared, alone=not others, capacity=capacity)
         e.mirrored, e.two_way = direction == "r" and bool(scene.semaphores), two_way

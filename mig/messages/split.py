@@ -38,6 +38,8 @@ class Part(Message, op="part", by="the keeper"):
     """For each of its pipes that leads to home, the ID of that external of the guest."""
     relayed: list[int] = field(default_factory=list)
     """Its pipes that lead to the rest of the guest. All others are empty and have no writer."""
+    exclusive: list[int] = field(default_factory=list)
+    """Those of ``relayed`` of which it is the only writer."""
     files: list[int] = field(default_factory=list)
     """For each of its shared files, the index among those of the guest."""
 

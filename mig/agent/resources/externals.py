@@ -17,6 +17,7 @@ from functools import partial
 
 from mig.agent.listener import KeeperListener
 from mig.channels.desktop import RemoteClientFilter
+from mig.channels.home_output import HomeOutput
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
 from mig.channels.mirror import HomeMirror
@@ -144,6 +145,12 @@ class Externals:
             elif isinstance(end, HomeTerminal):
                 with contextlib.suppress(ConnectionError):  # the keeper has exited, and has flushed the terminal before
                     await end.sync()
+
+    def share_outputs(self) -> None:
+        """Prepare the output pipes for another writer, a part."""
+        for end in self._ends.values():
+            if isinstance(end, HomeOutput):
+                end.is_shared = True
 
     def mirrors(self) -> dict[int, HomeMirror]:
         """Return the mirrored input pipes by external id."""

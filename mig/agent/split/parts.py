@@ -45,6 +45,7 @@ class _Split:
         self.pid, self.sock = pid, sock
         self.pidfd = -1
         self.tree: list[int] = []
+        self.exclusive: list[int] = []
         self.lent: list[int] = []
         """Descriptors that the child's agent duplicates."""
         self.outputs: dict[int, int] = {}
@@ -200,7 +201,7 @@ class Parts:
         g, part = self._guest, await self._ask(s.pid, dry_run=False)
         if (link := self._children.link_of(s.pid)) is None:
             raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
-        s.pidfd, s.tree = os.pidfd_open(s.pid), part.facts.tree
+        s.pidfd, s.tree, s.exclusive = os.pidfd_open(s.pid), part.facts.tree, part.exclusive
         s.lent.append(os.dup(link.fileno()))
         others = [pid for pid in (part.facts.ppid, g.pid, *self._relatives.pids, *self._children.pids()) if pid not in s.tree]
         await s.tell(split.Offer(link=s.lent[0], facts=await self._facts_at_home(s, part), where=g.row.where, relatives=others))
@@ -249,6 +250,7 @@ class Parts:
     async def _facts_at_home(self, s: _Split, part: split.Part) -> ProcessFacts:
         """Return the part's facts with our descriptors for all that it shares. A host's claims about its identity are not trusted."""
         ours, me, externals = self._guest.facts, os.getpid(), self._resources.externals
+        externals.share_outputs()
         ends = [self._terminal(e) if e.kind == "tty" else self._pipe(s, part, e) for e in part.facts.externals]
         files = []
         for index, f in zip(part.files, part.facts.shared_files, strict=True):
@@ -278,7 +280,8 @@ class Parts:
         else:
             fd = placeholder_pipe(e.dir)
         s.lent.append(fd)
-        return dataclasses.replace(e, kind="pipe", key=f"pipe:[{os.fstat(fd).st_ino}]", holders=[[os.getpid(), fd]], shared=False)
+        shared = e.dir == "w" and e.id not in part.exclusive
+        return dataclasses.replace(e, kind="pipe", key=f"pipe:[{os.fstat(fd).st_ino}]", holders=[[os.getpid(), fd]], shared=shared)
 
     # -- the keeper ------------------------------------------------------------------------------------------------------------
 
@@ -319,7 +322,7 @@ class Parts:
         async def signal_group(sig: int) -> None:
             await s.tell(home.Signal(sig=sig, group=True))
 
-        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, s.signal, signal_group, wake)
+        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, s.signal, signal_group, wake, s.exclusive)
         repeating = self._guest.tasks.spawn(self._repeat(s, relay))
         try:
             await relay.run()

@@ -6,33 +6,31 @@ import asyncio
 import contextlib
 import fcntl
 import os
-import select
 import signal
 import socket
 import termios
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
+from mig.channels.records import RunReader
 from mig.deputy.link import HEAD
 from mig.tasks import Tasks
 
 _CHUNK = 65536
-_REST_OF_LINE_S = 0.05
-"""Seconds for which the start of a line waits for its end, after a read that may have cut it."""
 
 
 class Relay:
     """The agent's end of a reverse deputy's link. It owns ``link``, and home's pipes ``outputs`` and ``inputs`` of the part, by number.
 
     ``signal_part`` sends a signal to the part's first process, and ``signal_group`` to the others in its process group. ``wake`` sends
-    SIGCONT to the reverse deputy, which cannot read its link while it is stopped.
+    SIGCONT to the reverse deputy, which cannot read its link while it is stopped. The outputs ``exclusive`` have no other writer.
     """
 
     def __init__(
         self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int], None],
-        signal_group: Callable[[int], Awaitable[None]], wake: Callable[[], None],
+        signal_group: Callable[[int], Awaitable[None]], wake: Callable[[], None], exclusive: Collection[int],
     ) -> None:  # fmt: skip
         self._link, self._outputs, self._inputs, self._signal_part, self._wake = link, outputs, inputs, signal_part, wake
-        self._signal_group = signal_group
+        self._signal_group, self._exclusive = signal_group, exclusive
         self._answers: dict[int, asyncio.Queue[bytes]] = {i: asyncio.Queue() for i in (*outputs, *inputs)}
         self._taken = dict.fromkeys(outputs, 0)
         self._delivered = dict.fromkeys(outputs, 0)
@@ -94,23 +92,17 @@ class Relay:
             self._progress.set()
 
     async def _pump_output(self, number: int) -> None:
-        fd, data, is_open = self._outputs[number], b"", True
-        while is_open or data:
-            whole = len(data)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_REST_OF_LINE_S if data else None):
-                    await _ready(fd, writable=False)
-                more = os.read(fd, _CHUNK - len(data))
-                self._taken[number] += len(more)
-                data, is_open = data + more, bool(more)
-                may_be_cut = len(data) >= select.PIPE_BUF and is_open
-                whole = data.rfind(b"\n", -select.PIPE_BUF) + 1 or len(data) if may_be_cut else len(data)
-            if whole:
-                await self._send(b"W", number, data=data[:whole])
+        fd = self._outputs[number]
+        with contextlib.closing(RunReader()) as reader:
+            while True:
+                await _ready(fd, writable=False)
+                if not (run := os.read(fd, _CHUNK) if number in self._exclusive else reader.read(fd)):
+                    return
+                self._taken[number] += len(run)
+                await self._send(b"W", number, data=run)
                 await self._answers[number].get()
-                self._delivered[number] += whole
+                self._delivered[number] += len(run)
                 self._progress.set()
-                data = data[whole:]
 
     async def _pump_input(self, number: int) -> None:
         fd = self._inputs[number]

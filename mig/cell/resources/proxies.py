@@ -208,6 +208,13 @@ class Proxies:
             if isinstance(p, CellPipe):
                 await p.sync()
 
+    def share_outputs(self) -> None:
+        """Prepare the output pipes for another writer, a part. It may write after the next :meth:`sync`."""
+        for e in self.externals:
+            if isinstance(p := self._live.get(e.id), CellOutput):
+                e.shared = True
+                p.share()
+
     def mirrors(self) -> dict[int, CellMirror]:
         """Return the mirrored input pipes by external ID."""
         return {i: p for i, p in self._live.items() if isinstance(p, CellMirror)}

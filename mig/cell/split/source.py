@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 PLAN = [s for s in Step if s is not Step.LOCKS]
 """The steps of a split. A subtree that has a locked file open is refused."""
 _GROUP = "part"
-_MODES = {Route.FROM_REST: 1, Route.TO_REST: 2, Route.TO_REST_WITH_OTHERS: 3}
+_MODES = {Route.FROM_REST: 1, Route.TO_REST: 2, Route.TO_REST_WITH_OTHERS: 2}
 """``enum mode`` of ``reverse.c``."""
 
 
@@ -106,6 +106,7 @@ class SplitSource(HostSource):
             case Step.DUMP:
                 await self._dump()
             case Step.DRAIN:
+                self.proxies.share_outputs()
                 await self.proxies.sync()
                 self.prepared.sync()
                 if renamed := set((await self.keeper.ask_agent(SyncPart(), home.Expired)).misnamed) - self.misnamed:
@@ -244,8 +245,7 @@ class SplitSource(HostSource):
 
 def _is_alike(now: Route, planned: Route | None) -> bool:
     """Return whether what home has prepared for a pipe still serves it. The reverse deputy reports EOF for a pipe that it does not have."""
-    outputs = {Route.TO_REST, Route.TO_REST_WITH_OTHERS}
-    return now is planned or {now, planned} == outputs or (now, planned) == (Route.ENDED, Route.FROM_REST)
+    return now is planned or (now, planned) in ((Route.TO_REST, Route.TO_REST_WITH_OTHERS), (Route.ENDED, Route.FROM_REST))
 
 
 @contextlib.contextmanager

@@ -57,7 +57,10 @@ class Survey:
         self.facts.shared_files = [self.keeper.facts.shared_files[i] for i in self.files]
         known, routes = self.keeper.proxies.keys(), self.cut.pipes
         outputs = {i: known[key] for key, i in self.ids.items() if routes[key] is Route.HOME}
-        return Part(facts=self.facts, outputs=outputs, relayed=[self.ids[key] for key in self.cut.relayed], files=self.files)
+        relayed, exclusive = [self.ids[key] for key in self.cut.relayed], [i for key, i in self.ids.items() if routes[key] is Route.TO_REST]
+        for e in self.facts.externals:
+            e.shared |= e.dir == "w" and e.id not in exclusive
+        return Part(facts=self.facts, outputs=outputs, relayed=relayed, exclusive=exclusive, files=self.files)
 
     async def look(self, planned: Collection[str] = ()) -> Cut:
         """Return what crosses the cut now."""
