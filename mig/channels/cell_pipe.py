@@ -16,7 +16,7 @@ from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
 from mig.channels.link import Link
 from mig.channels.offload import PipeLink
-from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
+from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
 
@@ -186,7 +186,7 @@ class CellInput(CellPipe):
         self._sink = Sink(fd, self._written, self._broken)
         self._watch: HangupWatch | None = None
         self._prefix, self._shared = prefix, shared
-        self._eof = self._reader_gone = self._closed = False
+        self._eof = self._reader_gone = self._closed = self._has_waited = False
         pipe = demand.pipe(os.fstat(fd).st_ino)
         self._gate = Gate(pids, pipe, self._empty, self._grant, WAIT_TIMEOUT, lambda: self._link.send(Kind.PEEK, number(SIZE)))
         self._preview = CellPreview(self._consumed)
@@ -277,7 +277,7 @@ class CellInput(CellPipe):
         return not unread(self._sink.fd)
 
     def _grant(self, n: int) -> None:
-        self._gate.timeout = WAIT_TIMEOUT
+        self._gate.timeout, self._has_waited = max(self._gate.timeout, WAIT_TIMEOUT), True
         self._link.send(Kind.CREDIT, number(n))
 
     def _show(self, data: bytes) -> None:
@@ -314,6 +314,8 @@ class CellInput(CellPipe):
             self._show(frame.payload)
         elif frame.kind is Kind.RETRACT:
             self._withdraw()
+            if self._has_waited:
+                self._gate.timeout = CONTENDED
             self._link.send(Kind.RETRACT)
         elif frame.kind is Kind.STOP:
             self._gate.forget()

@@ -7,7 +7,7 @@ when the guest moves or exits is dropped, because home's pipe still has it.
 
 One race remains: the guest and another reader at home can both read the same bytes, if they do so within one poll interval
 (:data:`FIRST_POLL` to :data:`LAST_POLL` in the cell, :data:`HOME_POLL` at home) plus the network latency. Another reader is detected by
-a change in the pipe's first bytes. That fails if the data repeats exactly (`yes`), but then the difference is not observable either.
+a change in the pipe's first bytes, and the guest's result is marked as unreliable. That fails only if the data repeats exactly (`yes`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import os
 import select
 from collections.abc import Callable
 
+from mig import losses
 from mig.channels.base import reopen
 from mig.channels.tty_modes import unread
 from mig.kernel import libc
@@ -25,6 +26,8 @@ SIZE = 4096
 """The size of one preview in bytes, which fits into any empty pipe."""
 WAIT_TIMEOUT, EAGER = 0.3, 0.03
 """Seconds that home's WANT stays unanswered before a preview is requested; EAGER applies if the guest read the previous preview."""
+CONTENDED = 600.0
+"""The same for a guest that has waited for input before, once another reader has taken a preview: a worker on a queue of tasks."""
 FIRST_POLL, LAST_POLL = 0.02, 0.1
 """The first and the longest interval, in seconds, between the cell's polls of an unread preview."""
 HOME_POLL = (0.1, 0.5)
@@ -111,22 +114,16 @@ class HomePreview:
     def consumed(self, n: int) -> bytes:
         """Return the ``n`` preview bytes that the guest has read, and remove them from home's pipe unless another reader took them."""
         read, self._ahead = self._ahead[:n], self._ahead[n:]
-        if read and not self._void:
-            if self._peek(len(read)) == read:
-                self._take_out(len(read))
-            else:
-                self._withdraw()
+        if read and (self._void or self._peek(len(read)) != read or self._take_out(len(read)) != read):
+            losses.report("it and another process have both read the same input from a pipe that they share")
+            self._withdraw()
         return read
 
-    def _take_out(self, n: int) -> None:
-        while n > 0:
-            try:
-                data = os.read(self._fd, n)
-            except BlockingIOError:
-                data = b""
-            if not data:  # taken by another reader this instant
-                return
-            n -= len(data)
+    def _take_out(self, n: int) -> bytes:
+        try:
+            return os.read(self._fd, n)
+        except BlockingIOError:  # another reader has taken it this instant
+            return b""
 
     def forget(self) -> None:
         """Discard the current preview; idempotent."""

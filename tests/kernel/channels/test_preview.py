@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 
+from mig import losses
 from mig.channels import preview
 from mig.channels.base import reopen
 from mig.channels.cell_pipe import CellPipe, cell_pipe
@@ -285,3 +286,22 @@ async def test_another_reader_does_not_make_a_pipe_seem_ended() -> None:
         home.close()
         os.close(own)
         os.close(r)
+
+
+@in_loop
+async def test_input_that_two_readers_have_got_is_reported() -> None:
+    r, w = os.pipe()
+    shell = os.dup(r)
+    home = home_pipe(r, "r", shared=True)
+    cell, guest = pass_all(home)
+    os.write(w, b"one\ntwo\n")
+    await holds(guest, 8)
+    losses.take()
+    assert os.read(shell, 4) == os.read(guest, 4) == b"one\n"
+    await cell.finish()
+    (loss,) = losses.take()
+    assert "both read the same input" in loss
+    for x in (cell, home):
+        x.close()
+    for fd in (guest, shell, w):
+        os.close(fd)
