@@ -338,6 +338,8 @@ class Agent:
         if not self.signals.notify_terminal(s) and not self.supervisor.detect_shutdown(s.sig):
             self.checkpoints.log_signal(s.sig, group=is_for_group(s))
             self.signals.forward(s)
+            if s.code == link.SI_QUEUE and s.value:
+                self.children.report_and_warn(link.LOST_VALUE.format(s.sig))
 
     def _on_deputy_death(self) -> None:
         self.exit_report.interrupt(signal.SIGKILL)

@@ -90,8 +90,14 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Serve(guest=guest):
             server.guest = Guest.from_map(guest.to_map())
             return f.GuestKnown()
-        case f.Share(pid=pid, fds=fds):
+        case f.ShareOutput():
+            server.shares_output = True
+            return f.Shared()
+        case f.Share(pid=pid, fds=fds, output=output):
+            server.shares_output = output
             server.descriptions.take(pid, fds)
+            if fds:
+                server.guest_locks.start_worker()
             if server.is_view:
                 server.synthetic.give(server.root_fd, {index: d.fd for index, d in server.descriptions.by_index.items()})
             return f.Shared()

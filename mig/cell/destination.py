@@ -112,9 +112,8 @@ class DestinationKeeper(KeeperBase):
         self._network: CellNetwork | None = None
         self._internal: Internal | None = None
         self.settings = Settings()
-        self._no_network = ""
+        self._no_network = self.mount_id = ""
         self._served = -1  # see mig.homefs.ioctls.hello
-        self.mount_id = ""
         self._connects = False
         self._cpu_tracker: FeatureTracker | None = None
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
@@ -252,8 +251,7 @@ class DestinationKeeper(KeeperBase):
         prepared = Prepared(
             took_ms=round(self.prepared.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
-            pins=True,
-            shm=True,
+            pins=True, shm=True,
         )  # fmt: skip
         counting = asyncio.ensure_future(asyncio.to_thread(self._trace_local_calls))  # waits while another counter is being closed
         await asyncio.to_thread(self.prepared.read_ahead)
@@ -344,6 +342,8 @@ class DestinationKeeper(KeeperBase):
         cgroup = self.prepared.cell.guest_cgroup.path
         self.probes = PidProbes(cgroup, self.prepared.cell.init_pid, self.facts, self.children, self.tell_agent)
         self.call_warnings.watch_processes(cgroup, f"/proc/{self.prepared.cell.init_pid}/root/proc")
+        if not self.request.relatives:
+            self.call_warnings.watch_signals(cgroup, self.facts)
         if self.request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if self.mode == "remote":

@@ -148,8 +148,8 @@ class HomeOutput(HomePipe):
             self._grant_credit()
 
     def _grant_credit(self) -> None:
-        link, sink = self._link, self._sink
-        if link is not None and sink is not None and self._dedup is None and not self.is_shared and link.offload_sink(sink, self._window.due):
+        link, sink, is_plain = self._link, self._sink, self._dedup is None and not self.is_shared
+        if link is not None and sink is not None and is_plain and link.offload_sink(sink, self._window.due):
             return
         self._window.replenish(self._sink.pending if self._sink is not None else 0, self._left)
 

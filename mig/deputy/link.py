@@ -14,6 +14,7 @@ SI_USER = 0
 SI_KERNEL = 0x80
 SI_QUEUE = -1
 SI_TKILL = -6
+LOST_VALUE = "signal {} has reached it without its value (sigqueue); if it needs that, run it without moves or checkpoints"
 
 HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes

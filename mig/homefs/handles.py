@@ -31,12 +31,17 @@ class OpenFile:
     is_renumbered: bool = False  # the guest opened it under another device number
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
     split: tuple[int, int] | None = None  # where an append that the host may have split ended, there and at home
+    inherited: int = -1  # a descriptor, not ours to close, of the description that the guest shares with processes at home
     no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 
     def duplicate(self) -> int:
         """Return a duplicate of the descriptor, which the caller must close and which may outlive this handle."""
         self.duplicated = True
         return os.dup(self.fd)
+
+    def for_flock(self) -> int:
+        """Return a duplicate of the description to which a flock(2) belongs."""
+        return os.dup(self.inherited) if self.inherited >= 0 else self.duplicate()
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
         """Fill ``buffer`` from ``offset``, stopping only at end of file, because the host's page cache takes a short read for end of

@@ -16,7 +16,7 @@ from typing import Protocol
 from mig import timeouts
 from mig.homefs import parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
-from mig.homefs.callers import AskCaller, MountPointLayer
+from mig.homefs.callers import RENAMED, AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
@@ -34,6 +34,7 @@ from mig.homefs.handles import HandleTable
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
+from mig.homefs.locks.output_order import OutputOrderLayer
 from mig.homefs.locks.table import LockTable
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
@@ -71,6 +72,7 @@ class SharedState(Protocol):
 
     root_fd: int
     max_open: int
+    shares_output: bool
     guest: Guest
     validity: CacheTimeouts
     host_cache: Policy
@@ -112,7 +114,7 @@ class Mount:
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
-        self._changes = server.changes
+        self._changes, self._ask_caller = server.changes, server.ask_caller
         self._is_inherited = False
         self._begin(server)
 
@@ -138,6 +140,7 @@ class Mount:
         self._truncation = TruncationLayer(self.operations, server.ask_caller)
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
+        self.output_order = OutputOrderLayer(self.operations, server.ask_caller, lambda: server.shares_output and not self.locks.leaving)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -191,7 +194,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._appends.wrap(self._pid_files.wrap(self.operations.table))
+        self.operations.table = self.output_order.wrap(self._appends.wrap(self._pid_files.wrap(self.operations.table)))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
@@ -282,6 +285,11 @@ class Mount:
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]:
         """Return the invalidations for an event of a file's own watch, or for the end of that."""
         return self._host_cache.stale_open(file) + self.nodes.stale_file(file, is_watched=is_watched)
+
+    def moved(self, directory: Key) -> None:
+        """Have the host look up a directory that was renamed, which moves its dentry."""
+        if self.operations.keeper_answers and (path := self.nodes.new_path(directory)):
+            self._ask_caller(RENAMED, 0, 0, lambda _: None, path)
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""

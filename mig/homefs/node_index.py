@@ -122,6 +122,17 @@ class NodeIndex:
         except (OSError, KeyError):
             return None
 
+    def new_path(self, key: tuple[int, int]) -> str:
+        """Return the present path of the directory ``key`` if the host knows it under another one, else ""."""
+        with self._lock:
+            if (node := self._by_key.get(key)) is None or node.fd < 0:
+                return ""
+            try:
+                root, path = (os.readlink(f"/proc/self/fd/{n.fd}").rstrip("/") for n in (self.by_id[ROOT_ID], node))
+            except OSError:  # it is too long
+                return ""
+            return path[len(root) :] if path.startswith(f"{root}/") and path != root + self._path(node.parent, node.name) else ""
+
     def _path(self, parent: int, name: bytes) -> str:
         parts, seen = [name], {ROOT_ID}
         while parent not in seen and (above := self.by_id.get(parent)) is not None:  # renames at home can leave a cycle of stale parents

@@ -14,7 +14,7 @@ from mig.kernel.libc import oserror
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
 IN_ACCESS, IN_CLOSE_WRITE, IN_OPEN, IN_Q_OVERFLOW, IN_IGNORED = 0x1, 0x8, 0x20, 0x4000, 0x8000
-IN_CLOSE_NOWRITE, IN_ALL_EVENTS = 0x10, 0xFFF
+IN_CLOSE_NOWRITE, IN_MOVE_SELF, IN_ALL_EVENTS = 0x10, 0x800, 0xFFF
 IN_ONLYDIR, IN_EXCL_UNLINK, IN_MASK_ADD, IN_ONESHOT = 0x1000000, 0x4000000, 0x20000000, 0x80000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
@@ -38,7 +38,7 @@ class Watcher:
         if self.fd < 0:
             oserror("inotify_init1")
 
-    def add(self, path: str, mask: int = NAMES | IN_ATTRIB | IN_MODIFY | IN_ONLYDIR | IN_EXCL_UNLINK) -> int:
+    def add(self, path: str, mask: int = NAMES | IN_ATTRIB | IN_MODIFY | IN_MOVE_SELF | IN_ONLYDIR | IN_EXCL_UNLINK) -> int:
         """Watch a directory for changes of names, attributes and contents, and return the watch descriptor.
 
         Raises ``OSError``: ``ENOSPC`` at fs.inotify.max_user_watches, or ``EACCES``.

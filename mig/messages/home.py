@@ -698,6 +698,8 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
     * ``appended``, ``overwrote``: no question; its write went to the host's end of the file, which is not home's.
     * ``pid``: no question; it opens a PID file.
+    * ``output``: no question; the keeper first sends all that the guest has written to its pipes.
+    * ``renamed``: no question; the keeper looks up ``path``, to which home has moved a directory.
     """
     tid: int
     """The thread's ID in the keeper's PID namespace."""
@@ -705,6 +707,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     """The inode number of the file or directory, as the host shows it."""
     size: int = 0
     """For ``long``: the file's size at home. For ``appended``: the offset after the write, on the host. For ``pid``: the PID."""
+    path: str | None = None
 
 
 @record(frozen=True, kw_only=True)

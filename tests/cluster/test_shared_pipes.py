@@ -34,10 +34,10 @@ SETUP = f"""
 cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT; set -o pipefail
 echo {shlex.quote(WRITER)} > writer; echo {shlex.quote(READER)} > reader
 await() {{ for name; do until test -e $name; do sleep 0.05; done; done; }}
-move() {{ until kill -0 $1 2>/dev/null; do sleep 0.05; done; migrate $1 $2 >&2 || touch failed; }}
+move() {{ migrate $1 $2 >&2 || touch failed; }}
 """
 BOTH = "python3 writer a & echo $! > child; python3 writer b; wait"
-SPLIT = "await a b; move $(cat child) n3; touch go; wait"
+SPLIT = "await a b; until mosps --json | grep -w $(cat child) >&2; do sleep 0.1; done; move $(cat child) n3; touch go; wait"
 JOBS = {
     "two guests": "{ python3 writer a & a=$!; python3 writer b & await a b; move $a n3; move $a n2; move $! n3; touch go; wait; }"
     " | python3 reader",
@@ -50,3 +50,32 @@ JOBS = {
 def test_no_record_is_torn(lab: Any, job: str) -> None:
     said = lab.run("n1", f"{SETUP}{JOBS[job]}; test ! -e failed", 1000, check=True)
     assert ast.literal_eval(said.stdout) == {"a": COUNT, "b": COUNT}
+
+
+UNDER_LOCK = """
+import fcntl, os, sys, time
+who, lock, unlocks = sys.argv[1], getattr(fcntl, sys.argv[2]), sys.argv[3] == "unlock"
+open(who, "w").close()
+while not os.path.exists("go"): time.sleep(0.02)
+for _ in range(30):
+    with open("lock", "w") as f:
+        lock(f, fcntl.LOCK_EX)
+        os.write(1, (50000).to_bytes(2, "big") + (who + "\\n").encode() * 24999)
+        if unlocks: lock(f, fcntl.LOCK_UN)
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("call", ["flock", "lockf"])
+def test_output_under_a_file_lock_stays_together(lab: Any, call: str) -> None:
+    job = JOBS["two guests"].replace("writer a", f"writer a {call} unlock").replace("writer b", f"writer b {call} close")
+    said = lab.run("n1", f"{SETUP}echo {shlex.quote(UNDER_LOCK)} > writer; {job}; test ! -e failed", 1000, check=True)
+    assert ast.literal_eval(said.stdout) == {"a": 30, "b": 30}
+
+
+@pytest.mark.thorough
+def test_a_guest_whose_unlock_waits_for_a_stalled_reader_can_move(lab: Any) -> None:
+    writer = "flock lock sh -c 'printf %200000s x; : > written'; until test -e go; do sleep 0.1; done"
+    job = f'{{ mosrun -N n2 sh -c "{writer}" & await written; sleep 1; move $! n3; touch go; wait; }} | {{ await go; wc -c; }}'
+    said = lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True)
+    assert said.stdout == "200000\n" and "may be interleaved" in said.stderr

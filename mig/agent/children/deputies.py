@@ -43,6 +43,9 @@ class Owner(Protocol):
     def report(self, problem: str) -> None:
         """Tell the user of a problem."""
 
+    def report_and_warn(self, problem: str) -> None:
+        """Tell the user of a problem that may affect the job's results."""
+
 
 class _Child:
     """One child deputy, and the process as it shows it."""
@@ -352,6 +355,8 @@ class ChildDeputies:
             return
         if s.sig == signal.SIGCONT:
             child.is_stopped = False
+        if s.code == link.SI_QUEUE and s.value:
+            self._owner.report_and_warn(link.LOST_VALUE.format(s.sig))
         # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
         if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
             self._forward(pid, s.sig, s.pid, is_direct=True)

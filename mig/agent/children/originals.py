@@ -1,7 +1,7 @@
 """Catches the signals that are sent to the originals of a guest's children, between a first move and their replacement by deputies.
 
 An original stays frozen for as long as its memory is served. Its signals are blocked, or a fatal one would take that memory along. They
-stay pending, and are read from there by ptrace. So a second signal of the same number merges with the first during that time.
+stay pending, and are read from there by ptrace. So a repeated standard signal merges with the first during that time.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Originals:
             sig = int(Path(f"/proc/{pid}/stat").read_bytes().split()[-1]) & 0x7F
             return [ChildSignal(pid=pid, sig=sig)] if sig else []
         pending = procfs.status(pid).shd_pending
-        if pending == self._pending[pid]:
+        if pending == self._pending[pid] and not pending >> (signal.SIGRTMIN - 1):  # those are queued
             return []
         self._pending[pid] = pending
         with stopped(pid):

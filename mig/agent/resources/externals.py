@@ -152,6 +152,10 @@ class Externals:
             if isinstance(end, HomeOutput):
                 end.is_shared = True
 
+    def shared_outputs(self) -> list[HomeOutput]:
+        """Return the output pipes that have other writers."""
+        return [end for end in self._ends.values() if isinstance(end, HomeOutput) and end.is_shared]
+
     def mirrors(self) -> dict[int, HomeMirror]:
         """Return the mirrored input pipes by external id."""
         return {i: end for i, end in self._ends.items() if isinstance(end, HomeMirror)}

@@ -20,7 +20,7 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, WITH_NUMBER
+from mig.homefs.callers import COMES_HOME, FLUSH_OUTPUT, RENAMED, WITH_NUMBER
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -95,8 +95,8 @@ class ConflictResolver:
             if not answer.done():
                 answer.set_result(False)
 
-    async def listen(self, files: FileServerLink, on_pipe: Callable[[Key, list[str]], None]) -> None:
-        """Answer the file server's queries until it exits. ``on_pipe`` gets its reports of named pipes."""
+    async def listen(self, files: FileServerLink, on_pipe: Callable[[Key, list[str]], None], flush: Callable[[], Awaitable[None]]) -> None:
+        """Answer the file server's queries until it exits. ``on_pipe`` gets its reports of named pipes, and ``flush`` drains output."""
         try:
             while True:
                 match read(await wire.arecv(files.questions), *fileserver_queries.QUESTIONS):
@@ -104,6 +104,8 @@ class ConflictResolver:
                         self._tasks.spawn(self._offer(files, offer))
                     case fileserver_queries.Lacks() as lacking:
                         self._tasks.spawn(self._on_missing_file(files, lacking))
+                    case fileserver_queries.Caller(id=number, what=what) if what == FLUSH_OUTPUT:
+                        self._tasks.spawn(self._flush_output(files, number, flush))
                     case fileserver_queries.Caller() as caller:
                         self._tasks.spawn(self._ask_caller(files, caller))
                     case fileserver_queries.Dying(id=number):
@@ -137,7 +139,8 @@ class ConflictResolver:
         await self._wait_for_move()
         on = False
         if self._can_ask:
-            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=int(m.name) if m.what in WITH_NUMBER else 0)
+            size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what == RENAMED else None
+            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path)
             with contextlib.suppress(TimeoutError):
                 on = await asyncio.wait_for(self._ask(question), timeouts.FACTS() if self._guest.life.is_busy else None)
         comes = on and m.what in COMES_HOME
@@ -152,6 +155,15 @@ class ConflictResolver:
                     await self._ask(StandStill(id=next(self._numbers), on=False))
             finally:
                 self._is_coming = False
+
+    async def _flush_output(self, files: FileServerLink, number: int, flush: Callable[[], Awaitable[None]]) -> None:
+        """Answer when the guest's output has reached its pipes. A keeper that is killing its guest does not respond."""
+        await self._wait_for_move()
+        if self._can_ask:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._ask(Caller(id=next(self._numbers), what=FLUSH_OUTPUT, tid=0, ino=0)), timeouts.DYING())
+            await flush()
+        await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
 
     async def recall(self, reason: str) -> None:
         """Bring the running guest home, and retry until it is there."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
+from mig.model import ProcessFacts
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
 _Detector = Counter | ListingDetector
@@ -27,6 +28,17 @@ class CallWarnings:
         warning = f"it has searched the processes on {self._node}, where it sees only its own; {_UNMOVED}"
         self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)
+
+    def watch_signals(self, cgroup: Path, facts: ProcessFacts) -> None:
+        """Detect signals to the guest's parent, and to its process group if that has its leader at home."""
+        targets = [f"pid == {facts.ppid}"] * (facts.ppid > 1)
+        if facts.pgid > 1 and facts.pgid not in facts.tree:
+            group = f"pid == {facts.pgid} || pid == {-facts.pgid % (1 << 32)} || pid == {-facts.pgid % (1 << 64)}"
+            targets += [group, '(pid == 0 && comm != "timeout")']  # timeout(1) has its own group
+        if targets:
+            warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home"
+            signals = partial(Counter, "syscalls/sys_enter_kill", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup))
+            self._add(signals, f"{warning}; if it was meant for them, run it without moves or checkpoints")
 
     def watch_files(self, cgroup: Path, device: int) -> None:
         """Detect the requests about home's files, the mount ``device``, that this kernel grants itself."""

@@ -26,10 +26,12 @@ from mig.homefs.callers import (
     OPENS_PIPE,
     OVERWROTE_END,
     READS_PID,
+    RENAMED,
     STALE_END,
     STALE_OFFSET,
     WILL_LOCK,
 )
+from mig.homefs.client import prefetch
 from mig.homefs.inode_numbers import may_be
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
@@ -77,6 +79,9 @@ async def answer(
 async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: OffsetQueries | None) -> bool:
     if m.what == LOCKED_DIRECTORY:
         return await asyncio.to_thread(_has_locked_directory, guest.pids())
+    if m.what == RENAMED:
+        await asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", [m.path or "/"])
+        return False
     if m.what == EXECUTES:
         return any(_executes(pid, m.ino) for pid in guest.pids())
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():

@@ -28,7 +28,7 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
 
 def record_probes(cgroup: Path) -> Recorder | None:
     """Record the PIDs to which kill(2) sends a signal."""
-    return _record("syscalls/sys_enter_kill", "pid > 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+    return _record("syscalls/sys_enter_kill", f"pid > 0 && pid <= {1 << 22}", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
 _ADDED = inotify.IN_CREATE | inotify.IN_MOVED_TO
-_UNIQUE = inotify.NAMES | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
+_UNIQUE = inotify.NAMES | inotify.IN_MOVE_SELF | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
 """The events that say more than that something has changed."""
 
 
@@ -32,6 +32,7 @@ class WatchedMount(Protocol):
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]: ...
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
+    def moved(self, directory: Key) -> None: ...
     def all_stale(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
 
@@ -141,6 +142,10 @@ class DirectoryWatcher:
             if (directory := self._watches.get(watch)) is not None and watch >= 0:
                 if mask & inotify.IN_IGNORED:
                     self._ended(watch)
+                    continue
+                if mask & inotify.IN_MOVE_SELF:
+                    for mount in mounts:
+                        mount.moved(directory)
                     continue
                 for mount, stale in zip(mounts, out, strict=True):
                     stale += mount.stale(directory, name, renamed=bool(mask & inotify.NAMES), added=bool(mask & _ADDED))

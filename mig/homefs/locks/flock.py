@@ -21,14 +21,14 @@ class Flocks:
 
     def set(self, fh: int, pid: int, kind: int) -> None:
         """Take, change or drop a lock; raises ``BlockingIOError`` when another has it."""
-        if fh not in self.holders and kind == sc.F_UNLCK:
+        if fh not in self.holders and kind == sc.F_UNLCK and self._handles.file(fh).inherited < 0:
             return
         lock = (kind, *WHOLE)
         h = self._holder(fh, pid)
         if h.fd < 0:
             self._guest.inherit(lock, h)
         if h.fd < 0:
-            h.fd = self._handles.file(fh).duplicate()
+            h.fd = self._handles.file(fh).for_flock()
         try:
             handover.take(h.fd, *lock, flock=True)
         except BlockingIOError:
@@ -42,7 +42,7 @@ class Flocks:
 
     def waiting(self, fh: int, pid: int, kind: int) -> tuple[Callable[[], None], Callable[[], None]]:
         """Prepare to wait after :meth:`set` met a conflict.  Returns the blocking call and its cleanup function."""
-        fd, lock = self._handles.file(fh).duplicate(), (kind, *WHOLE)
+        fd, lock = self._handles.file(fh).for_flock(), (kind, *WHOLE)
 
         def wait() -> None:
             handover.take(fd, *lock, flock=True, wait=True)
@@ -73,6 +73,6 @@ class Flocks:
     def _holder(self, fh: int, pid: int) -> Holder:
         h = self.holders.get(fh)
         if h is None:
-            h = self.holders[fh] = Holder(self._handles.file(fh).key, pid, flock=True)
+            h = self.holders[fh] = Holder((f := self._handles.file(fh)).key, pid, flock=True, shared=f.inherited >= 0)
         h.pid = pid
         return h

@@ -127,9 +127,7 @@ class GuestLocks:
         self._ours: frozenset[int] = frozenset()
         """PIDs of the guest's former originals at home, which hold its descriptions on its behalf."""
         self._as_root = ThreadPoolExecutor(1)
-        """A worker with root's privileges.  :meth:`commit_move` starts its thread from the main thread, because request threads have
-        dropped them.
-        """
+        """A worker with root's privileges.  The main thread starts it, because request threads have dropped them."""
 
     @property
     def arriving(self) -> bool:
@@ -242,6 +240,11 @@ class GuestLocks:
         self._old, self.originals = [], frozenset()
 
     # -- descriptions that processes at home have as well --------------------------------------------------------------------------
+
+    def start_worker(self) -> None:
+        """Prepare :meth:`stays` for locks that the guest takes on a host.  Call this in the main thread."""
+        with contextlib.suppress(RuntimeError):  # out of threads, so the move is about to fail
+            self._as_root.submit(lambda: None)
 
     def stays(self, fd: int) -> bool:
         """Return whether a process at home still has the description ``fd``, so that its lock survives the guest's close."""

@@ -244,7 +244,7 @@ class SharedPositions:
             d = self._descriptions.get(first)
             if d is None or d.key != self._o.handles.file(fh).key:
                 raise OSError(errno.ENOENT, "the name leads to another file now")
-            self._cursors[fh] = Cursor(d, second)
+            self._cursors[fh], self._o.handles.file(fh).inherited = Cursor(d, second), d.fd
         else:
             first, second = self._settle(self._cursors[fh], first)
         return ioctls.OUT.pack(0, 0, 0, 0) + ioctls.ARGUMENTS.pack(first, second)
