@@ -127,6 +127,15 @@ def test_data_that_a_program_at_home_leaves_in_such_a_pipe_is_reported_as_lost(l
         point.unlink()
 
 
+def test_a_reader_at_home_that_misses_the_guests_named_pipe_is_reported(lab: Any, cwd: str) -> None:
+    with servant(lab, cwd=cwd) as s, servant(lab, cwd=cwd) as other:
+        s.move("n2")
+        s.do("os.mkfifo('pipe'); fd = os.open('pipe', os.O_RDWR); os.write(fd, b'data')")
+        other.do("def poll():\n    with open(os.open('pipe', os.O_NONBLOCK), 'rb', 0) as f: return f.read(9)")
+        assert lab.wait_for(lambda: other.ask("poll()"), "the guest has come home") == b"data"
+        assert s.end() == 0 and "may have got a false end of file" in s.last_words()
+
+
 def test_a_checkpoint_is_refused_while_home_holds_an_unlinked_file_of_the_guest(lab: Any, cwd: str) -> None:
     with servant(lab, cwd=cwd) as s, servant(lab, cwd=cwd) as other:
         s.move("n2")

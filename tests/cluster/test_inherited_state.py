@@ -39,6 +39,6 @@ def test_signals_within_the_guest_are_not(lab: Any) -> None:
 
 
 def test_the_lost_value_of_a_signal_is_reported(lab: Any) -> None:
-    guest = "trap \"exit 0\" USR1; touch up; while :; do sleep 0.1; done"
+    guest = 'trap "exit 0" USR1; touch up; while :; do sleep 0.1; done'
     said = lab.run("n1", f"{SETUP}away '{guest}' & await up; /bin/kill -s USR1 -q 7 $!; wait $!", 1000, check=True)
     assert "signal 10 has reached it without its value" in said.stderr

@@ -205,3 +205,20 @@ def test_it_is_told_when_it_misses_a_file_that_the_boot_has_removed(own_lab: Cal
     assert end["status"] == 74 << 8
     (event,) = lab.events(HOME, kind="error")
     assert "it looked for /tmp/optional" in event["error"]
+
+
+@pytest.mark.thorough
+def test_an_upgraded_system_library_is_reported(lab: LabUnderTest) -> None:
+    library = "/usr/lib/libupgraded.so.1"
+    lab.run(HOME, f"echo old > {library}", 0, check=True)
+    job = Script(lab, "upgraded", f"step a; x=$(cat {library}); step b; echo $x > result; : > done", "-N", "n2")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh(f"sed -i s/old/new/ {library}", 0)
+    job.kill_host()
+    (event,) = lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored", pid=job.pid), "it is restarted")
+    job.go("b")
+    assert job.result() == "new\n" and f"with another version of {library}" in event["reason"]
+    job.sh(f"rm {library}", 0)

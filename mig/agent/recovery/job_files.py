@@ -123,9 +123,15 @@ class JobFiles:
         return {path: str(self._kept.directory / COPIES / os.path.basename(copy)) for path, copy in old.items()}
 
     @property
-    def sampled(self) -> list[str]:
-        """The large inputs that :meth:`check` could compare only by samples."""
-        return self._inputs.verdict.sampled if self._inputs is not None else []
+    def doubts(self) -> list[str]:
+        """The warnings about inputs that :meth:`check` has accepted."""
+        found = []
+        if self._inputs is not None and (sampled := self._inputs.verdict.sampled):
+            found.append(f"{', '.join(sampled)} was compared with the checkpoint only by size, time and samples")
+        if self._inputs is not None and (upgraded := self._inputs.verdict.upgraded):
+            more = f" and {len(upgraded) - 1} other libraries" if upgraded[1:] else ""
+            found.append(f"it repeats its work since the checkpoint with another version of {upgraded[0]}{more}")
+        return found
 
     async def are_unchanged(self) -> bool:
         """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node."""

@@ -270,8 +270,7 @@ class Supervisor:
     def _describe_old_files(self) -> str:
         old = self._checkpoints.files.old
         text = f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
-        if sampled := self._checkpoints.files.sampled:
-            doubt = f"its replica of {', '.join(sampled)} was compared with the checkpoint only by size, time and samples"
+        for doubt in self._checkpoints.files.doubts:
             self._exit_report.warn(doubt, unreliable=False)
             text += f"; {doubt}"
         return text

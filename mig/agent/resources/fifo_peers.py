@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -21,6 +22,8 @@ log = logging.getLogger(__name__)
 
 POLL_S = 0.1, 2.0
 """The first and the longest interval, in seconds, between two searches for blocked openers."""
+_READER_CLOSED = inotify.IN_CLOSE_NOWRITE * ([int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 10])
+"""Older kernels also report the close of a descriptor with O_PATH, such as the file server's."""
 
 
 @dataclass
@@ -37,7 +40,8 @@ class FifoPeers:
     """The named pipes of one guest that are not open at home.
 
     ``is_away`` tells whether the guest runs on a host, or returns None while it moves. ``is_held`` tells whether the agent has a pipe
-    open. ``on_open`` and ``on_loss`` get the path of a pipe that a program at home uses, or has finished writing into.
+    open. ``on_open`` and ``on_loss`` get the path of a pipe that a program at home uses, or has closed; the latter also
+    whether it had it open for writing.
     """
 
     def __init__(
@@ -45,7 +49,7 @@ class FifoPeers:
         is_away: Callable[[], bool | None],
         is_held: Callable[[Key], bool],
         on_open: Callable[[str], None],
-        on_loss: Callable[[str], None],
+        on_loss: Callable[[str, bool], None],
     ) -> None:
         self._is_away, self._is_held, self._on_open, self._on_loss = is_away, is_held, on_open, on_loss
         self._pipes: dict[Key, _Pipe] = {}
@@ -103,7 +107,7 @@ class FifoPeers:
             for key, p in self._pipes.items():
                 if p.watch < 0 and not self._is_held(key):
                     self._may_be_open = True
-                    p.watch = self._watcher.add(f"/proc/self/fd/{p.fd}", inotify.IN_OPEN | inotify.IN_CLOSE_WRITE)
+                    p.watch = self._watcher.add(f"/proc/self/fd/{p.fd}", inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | _READER_CLOSED)
         except OSError as e:
             log.warning("named pipes cannot be watched, so they are only polled: %s", e)
             self._may_be_open = True
@@ -113,8 +117,8 @@ class FifoPeers:
         by_watch = {p.watch: p for p in self._pipes.values() if p.watch >= 0}
         for event in self._watcher.read() if self._watcher is not None else ():
             self._may_be_open = True
-            if event.mask & inotify.IN_CLOSE_WRITE and event.watch in by_watch:
-                self._on_loss(by_watch[event.watch].path)
+            if event.mask & (inotify.IN_CLOSE_WRITE | _READER_CLOSED) and event.watch in by_watch:
+                self._on_loss(by_watch[event.watch].path, bool(event.mask & inotify.IN_CLOSE_WRITE))
 
     def suspend(self) -> None:
         """Stop watching until the move is over, because the guest is about to open its pipes at home."""

@@ -340,9 +340,12 @@ class Resources:
     def _pipe_opened(self, path: str) -> None:
         self._tasks.spawn(self.conflicts.recall(f"a program at home has opened its named pipe {path}"))
 
-    def _pipe_missed(self, path: str) -> None:
-        text = f"a program at home has closed its named pipe {path} while it was away, and what it wrote is lost"
-        self.conflicts.notify(home.Notice(kind="error", text=text, unreliable=True))
+    def _pipe_missed(self, path: str, wrote: bool) -> None:
+        effect = "what it wrote is lost" if wrote else "may have got a false end of file"
+        text = f"a program at home has closed its named pipe {path} while it was away, and {effect}"
+        self.conflicts.notify(home.Notice(kind="error", text=text, unreliable=wrote, prints=True))
+        if not wrote and self._guest.life.state is State.ACTIVE:
+            self._pipe_opened(path)
 
     def losses(self) -> list[str]:
         """Describe the data that is lost because the guest has exited on a host."""

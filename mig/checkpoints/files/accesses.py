@@ -1,8 +1,8 @@
 """The log of the files that a job reads after a checkpoint.  A restarted job reads them again, and must find the same contents.
 
 Each checkpoint has one file of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
-written to, ``["named", path]`` for a name that it has created, and ``["hashed", version, digest]`` for a large file.  The job's own changes
-are undone, so they are not inputs.
+written to, ``["named", path]`` for a name that it has created, ``["hashed", version, digest]`` for a large file, and
+``["loaded", path, size, mtime]`` for a system library.  The job's own changes are undone, so they are not inputs.
 """
 
 from __future__ import annotations
@@ -113,6 +113,8 @@ class Since(NamedTuple):
     changed: set[tuple[int, int]]
     digests: dict[tuple[int, ...], bytes]
     """The digests of large files' whole contents, by :attr:`Entry.version`."""
+    loaded: dict[bytes, tuple[int, int]]
+    """The size and mtime of the system libraries that it has opened, by path."""
 
     def completed(self, e: Entry) -> Entry:
         """Return ``e``, with the digest of its whole contents if that has been computed since."""
@@ -125,6 +127,7 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
     """Return what the job has read and changed according to the logs of the checkpoint ``number`` and all later ones."""
     read: dict[bytes, Entry] = {}
     digests: dict[tuple[int, ...], bytes] = {}
+    loaded: dict[bytes, tuple[int, int]] = {}
     changed, named = set[tuple[int, int]](), set[bytes]()
     for data in [*((directory / str(n)).read_bytes() for n in _numbers(directory) if n >= number), unwritten]:
         for record in _records(data):
@@ -133,11 +136,13 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
                     changed.add((dev, ino))
                 case ["hashed", list(version), bytes(digest)]:
                     digests[tuple(version)] = digest
+                case ["loaded", bytes(path), int(size), int(mtime)]:
+                    loaded.setdefault(path, (size, mtime))
                 case ["named", bytes(path)]:
                     named.add(path)
                 case ["read", dict(fields)] if not _is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
                     read.setdefault(e.path, e)
-    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests)
+    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded)
 
 
 def forget_reads(directory: Path, large: Container[tuple[int, int]]) -> None:

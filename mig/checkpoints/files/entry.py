@@ -64,6 +64,10 @@ class Entry(Mapped):
         is_untouched = (st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version[1:]
         return self.whole or is_untouched or not stat.S_ISREG(self.mode) or not self.digest
 
+    def is_sampled(self, fd: int) -> bool:
+        """Whether only samples could show a write to the file ``fd`` through a mapping, which changes no timestamp on a tmpfs."""
+        return bool(self.digest) and not self.whole and not _has_timestamps(fd)
+
     @property
     def name(self) -> str:
         """The path, for a message."""

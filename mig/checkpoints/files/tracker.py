@@ -21,10 +21,12 @@ from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 
 _SYSTEM = re.compile(
-    rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/(usr/)?lib(64)?/.*\.so(\.|$)|/etc/alternatives/"
+    rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/etc/alternatives/"
     rb"|/etc/(ld\.so\.cache|resolv\.conf|hosts|passwd|group|localtime|mtab)$"
 )
-"""Paths that do not count as inputs: system state, and the distribution's libraries when a new process loads them."""
+"""Paths that do not count as inputs: system state."""
+_LIBRARY = re.compile(rb"/(usr/)?lib(64)?/.*\.so(\.|$)")
+"""The distribution's libraries.  If a new process has loaded one, its upgrade causes a warning, but does not prevent a restart."""
 _BYTECODE = re.compile(rb"(.*/)__pycache__/([^./]+)\.[^/]*")
 """Paths of Python bytecode, which any run of Python may replace.  The source file is tracked instead."""
 _DELETED = b" (deleted)"
@@ -153,6 +155,11 @@ class Tracker:
         self.add(path)
         if f.flags & os.O_ACCMODE == os.O_WRONLY or f.generated or f.key in self._changed or not self.log.on or _SYSTEM.match(path):
             return
+        if _LIBRARY.match(path):
+            if f.key not in self._read:
+                self._read.add(f.key)
+                self.log.add("loaded", path, (st := os.fstat(f.fd)).st_size, st.st_mtime_ns)
+            return
         if not (m := _BYTECODE.fullmatch(path)):
             self._log_read(path, f.fd)
             return
@@ -183,7 +190,7 @@ class Tracker:
             return
         path, named = self.path(link.fd)
         self.add(path)
-        if named and self.log.on and not _SYSTEM.match(path):
+        if named and self.log.on and not _SYSTEM.match(path) and not _LIBRARY.match(path):
             e = Entry.of(path, os.stat(link.fd))
             e.target = reply
             self._read.add(link.key)

@@ -34,7 +34,9 @@ class Verdict:
     changed: list[str] = field(default_factory=list)
     """Changed inputs: the job can be restored, but might then work on two versions of a file."""
     sampled: list[str] = field(default_factory=list)
-    """Large files of a guard's replica that could be compared only by size, mtime and samples."""
+    """Large files in a guard's replica or on a tmpfs that could be compared only by size, mtime and samples."""
+    upgraded: list[str] = field(default_factory=list, compare=False)
+    """System libraries that the job has loaded since the checkpoint, and that have changed."""
     old: dict[str, str] = field(default_factory=dict)
     """Open or mapped files that were replaced, each with the copy that the job continues with."""
 
@@ -87,6 +89,12 @@ class Inputs:
                     verdict.changed.append(f"{e.name} {_GONE if fd < 0 else 'was changed or replaced'}, and the job had read it since")
                 elif not e.is_certain(fd):
                     verdict.changed.append(f"{e.name} {_UNCERTAIN}")
+                elif e.is_sampled(fd):
+                    verdict.sampled.append(e.name)
+        for library, version in self._since.loaded.items():
+            with self._found(os.fsdecode(library)) as fd:
+                if fd < 0 or ((st := os.stat(fd)).st_size, st.st_mtime_ns) != version:
+                    verdict.upgraded.append(library.decode(errors="replace"))
         for path in verdict.old:  # what becomes of these names does not matter any more, and the restore uses them for a moment
             self._open.pop(path, None)
         self.verdict = verdict
@@ -109,8 +117,9 @@ class Inputs:
             may_grow = (same_inode or bool(self._root)) and os.fsdecode(e.path) not in self._mapped
             if not e.matches(fd, may_grow=may_grow):
                 return _CHANGED
-        if e.is_certain(fd):
-            return ""
+            if e.is_certain(fd):
+                verdict.sampled += [e.name] * e.is_sampled(fd)
+                return ""
         verdict.sampled += [e.name] if self._root else []
         return "" if self._root else _UNCERTAIN
 
