@@ -144,6 +144,7 @@ class RunningKeeper(DestinationKeeper):
                 await self.watches.finish()
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
+            await self.network.drain(is_killed=os.WIFSIGNALED(status))
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
             await self.tell_agent(home.Exit(status=status, positions=at))
@@ -211,6 +212,8 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(self.watchers.changed())
 
     def _signal(self, sig: int, sender: int, *, group: bool) -> None:
+        if sig in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+            self.network.interrupt_drain()
         if self._survivors is None:
             self.children.signal_root(self.guest, sig, sender, group=group)
         else:
@@ -284,7 +287,7 @@ class RunningKeeper(DestinationKeeper):
             return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
         if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
             return f"it waits for input: {CUT_OFF}"
-        return ""
+        return self.network.stall_reason
 
     async def _enforce_limits(self) -> None:
         reported: list[str] = []

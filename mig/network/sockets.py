@@ -220,6 +220,11 @@ def undelivered(pid: int) -> list[Connection]:
     return [o.connection for o in _orphans(pid, _CLOSING_STATES) if o.unsent > 1] if in_use(pid, "TCP") else []  # the FIN counts as 1
 
 
+def unacknowledged(pid: int) -> dict[Connection, int]:
+    """Return the connections of :func:`closing`, each with the number of bytes that its peer has yet to acknowledge."""
+    return {o.connection: max(0, o.unsent - 1) for o in _orphans(pid, _CLOSING_STATES)} if in_use(pid, "TCP") else {}
+
+
 class Diagnosed(NamedTuple):
     """A TCP socket as sock_diag(7) reports it."""
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from mig import losses, timeouts
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
+from mig.kernel.ready import readable
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, oversized, sockets, used_ports
 from mig.network.cell_rules import CellRules
@@ -23,6 +24,12 @@ log = logging.getLogger(__name__)
 _POLL_S = 0.2
 """Seconds between checks for a bound socket while the guest has not sent a packet yet."""
 _RETRY_S = 1.0
+_STALLED_S = 60.0
+"""Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
+_BRIEF_S = 1.0
+"""Seconds for which an exit waits for queued packets, for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
+_IN_FLIGHT_S = 0.02
+"""Seconds for the last packets to reach home, which they do on another connection than the exit."""
 
 
 class CellNetwork:
@@ -42,6 +49,9 @@ class CellNetwork:
         self._ports: CellPorts | None = None
         self._joined = False
         self._joining = asyncio.Lock()
+        self.stall_reason = ""
+        """What :meth:`drain` is waiting for."""
+        self._is_impatient = False
         if self.is_homes:  # packets on the host's own network would bypass the output barrier
             links.start_write_behind()
 
@@ -157,6 +167,31 @@ class CellNetwork:
         while busy and time.monotonic() < deadline:
             await asyncio.sleep(0.5)
             busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
+
+    async def drain(self, *, is_killed: bool) -> None:
+        """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost."""
+        if not self.is_homes or not (self.used or readable(self._device, seconds=0)):
+            return
+        self._is_impatient = is_killed
+        await self.join()
+        before, progress_at = None, time.monotonic()
+        while True:
+            is_queued, left = readable(self._device, seconds=0), await asyncio.to_thread(sockets.unacknowledged, self._pid)
+            if not self._is_impatient and left != before:
+                before, progress_at = left, time.monotonic()
+            unsent = [f"{size} bytes that it had sent to {c.remote[0]} port {c.remote[1]}" for c, size in left.items() if size]
+            waited = time.monotonic() - progress_at
+            if waited > (_STALLED_S * timeouts.factor() if unsent and not self._is_impatient else _BRIEF_S):
+                losses.report(*(f"{what} were not delivered when it exited" for what in unsent[:3]))
+                return
+            self.stall_reason = f"it has exited, and its peer has not received {unsent[0]}; SIGTERM ends the wait" if unsent else ""
+            await asyncio.sleep(min(_POLL_S, _IN_FLIGHT_S + waited / 4))
+            if not left and not is_queued:
+                return
+
+    def interrupt_drain(self) -> None:
+        """Make a :meth:`drain` in progress give up soon."""
+        self._is_impatient = True
 
     def destroy(self) -> None:
         """End the tunnel and close the TUN device, which takes some 20 ms. No task may be using them."""
