@@ -96,7 +96,7 @@ class CellOutput(CellPipe):
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
     def share(self) -> None:
-        """Keep the guest's writes atomic, because home's pipe has other writers. An offload lasts until the next :meth:`sync`."""
+        """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
         self._source.keep_runs()
 
     def start(self) -> None:
@@ -145,10 +145,11 @@ class CellOutput(CellPipe):
 
     def _stream(self, data: bytes) -> None:
         self._is_synced = False
-        if self._source.runs is not None:
-            return self._link.send_each(self._source.runs)
-        self._link.stream(data)
-        self._link.offload_source(self._source)
+        if runs := self._source.runs:
+            self._link.send_each(runs)
+        else:
+            self._link.stream(data)
+        self._link.offload_source(self._source, in_runs=bool(runs))
 
     def _end(self) -> None:
         self._on_close(Kind.EOF)

@@ -25,7 +25,7 @@ class HomeOutput(HomePipe):
 
     _link: PipeLink | None
     is_shared = False
-    """Whether the pipe has other writers. It is not offloaded then, because the relay does not keep the boundaries of frames."""
+    """Whether the pipe has other writers."""
 
     def __init__(
         self, fd: int, on_closed: Callable[[], None], on_lost: Callable[[Exception], None], on_differs: Callable[[int, str], None]
@@ -148,8 +148,8 @@ class HomeOutput(HomePipe):
             self._grant_credit()
 
     def _grant_credit(self) -> None:
-        link, sink, is_plain = self._link, self._sink, self._dedup is None and not self.is_shared
-        if link is not None and sink is not None and is_plain and link.offload_sink(sink, self._window.due):
+        link, sink, due = self._link, self._sink, self._window.due
+        if link is not None and sink is not None and self._dedup is None and link.offload_sink(sink, due, in_runs=self.is_shared):
             return
         self._window.replenish(self._sink.pending if self._sink is not None else 0, self._left)
 

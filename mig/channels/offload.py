@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 
 BUSY = 4
 """A pipe is offloaded after this many reads or DATA frames in a row. An offload costs about as much as copying that many."""
-_TERMS = struct.Struct("=qII")
-"""The sender's credit, the window, and whether this end sends."""
+_TERMS = struct.Struct("=qIHH")
+"""The sender's credit, the window, whether this end sends, and whether the data is in runs."""
 _REPORT = struct.Struct("=qq")
 """The sender's credit, and whether the relay has refused because data for us was under way."""
 
@@ -32,7 +32,8 @@ class PipeLink(Link):
     """The link of a pipe, which can be offloaded. ``window`` is the pipe's flow control window in bytes.
 
     ``on_return(credit)`` is called when an offload has ended, with the sender's credit. ``on_received()`` is called after each batch of
-    frames. Sending a frame recalls the pipe, and the frame follows the relay's last data.
+    frames. Sending a frame recalls the pipe, and the frame follows the relay's last data. For ``in_runs``, see
+    :mod:`mig.channels.records`.
     """
 
     def __init__(
@@ -57,21 +58,21 @@ class PipeLink(Link):
         """Whether the relay has the pipe, or has been asked to take it."""
         return self._report is not None
 
-    def offload_source(self, source: Source) -> None:
+    def offload_source(self, source: Source, *, in_runs: bool = False) -> None:
         """Count a read of ``source``, and offload the pipe if it is busy. The source has no credit until ``on_return``."""
         self._pieces += 1
         if self._is_busy() and not source.is_paused:
             self._send_batch()
-            if self._offload(source.fd, source.credit, sends=True):
+            if self._offload(source.fd, source.credit, sends=True, in_runs=in_runs):
                 source.set_credit(0)
 
-    def offload_sink(self, sink: Sink, credit: int) -> bool:
+    def offload_sink(self, sink: Sink, credit: int, *, in_runs: bool = False) -> bool:
         """Offload the pipe if it is busy and nothing is buffered; return whether the caller must grant no more than ``credit`` for now.
 
         Under a fast sender, only withheld credit empties the buffers. Call this again after each write and from ``on_received``.
         """
         if self._is_busy() and sink.open and not sink.pending:
-            self._offload(sink.fd, credit, sends=False)
+            self._offload(sink.fd, credit, sends=False, in_runs=in_runs)
         return self.is_offloaded or (self._is_busy() and sink.open)
 
     async def reclaim(self) -> None:
@@ -88,14 +89,14 @@ class PipeLink(Link):
     def _is_busy(self) -> bool:
         return self._pieces >= BUSY and self._has_relay and self.open and not self._blocked and not self.is_offloaded
 
-    def _offload(self, pipe: int, credit: int, *, sends: bool) -> bool:
+    def _offload(self, pipe: int, credit: int, *, sends: bool, in_runs: bool) -> bool:
         if self._is_receiving or self._decoder.has_partial_frame or self._blocked:
             return False
         try:
             report, theirs = socket.socketpair()
             with theirs, contextlib.ExitStack() as on_error:
                 on_error.enter_context(report)
-                links.offload(self._sock, _TERMS.pack(credit, self._window, sends), theirs.fileno(), pipe)
+                links.offload(self._sock, _TERMS.pack(credit, self._window, sends, in_runs), theirs.fileno(), pipe)
                 on_error.pop_all()
         except OSError as e:
             log.info("a pipe cannot be offloaded to the relay: %s", e)

@@ -12,6 +12,7 @@
 #include <linux/filter.h>
 #include <linux/seccomp.h>
 #include <sched.h>
+#include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -64,7 +65,8 @@ static int filter_system_calls(void)
 		ALLOW(brk), ALLOW(mmap), ALLOW(mremap), ALLOW(munmap), ALLOW(madvise), ALLOW(futex),
 		ALLOW(getrandom), ALLOW(getpid), ALLOW(gettid), ALLOW(clock_gettime), ALLOW(gettimeofday), ALLOW(time),
 		ALLOW(rt_sigprocmask), ALLOW(rt_sigreturn), ALLOW(restart_syscall), ALLOW(exit), ALLOW(exit_group),
-		ALLOW(eventfd2), ALLOW(close_range), ALLOW(mprotect), ALLOW(set_robust_list), ALLOW(rseq), /* for pipe_thread.c */
+		ALLOW(eventfd2), ALLOW(close_range), ALLOW(mprotect), ALLOW(set_robust_list), ALLOW(rseq), ALLOW(pipe2), ALLOW(tee), /* for pipe_thread.c */
+		IS(SYS_ioctl, 0, 4), LOAD(args[1]), IS(FIONREAD, 1, 0), FAIL, PASS,
 		IS(SYS_clone3, 0, 1), ABSENT, /* a filter cannot see its flags; glibc falls back to clone */
 		IS(SYS_clone, 0, 4), LOAD(args[0]), IS(THREAD, 1, 0), FAIL, PASS,
 		IS(SYS_socket, 1, 0), FAIL,

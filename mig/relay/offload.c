@@ -11,6 +11,7 @@
  */
 #include "relay.h"
 #include "pipe_thread.h"
+#include <limits.h>
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
@@ -51,7 +52,7 @@ static uint32_t number_at(const unsigned char *p)
 static size_t take_data(struct ring *r, unsigned char *to, int64_t room)
 {
 	int64_t used = 0, n;
-	while ((n = smaller(r->filled - r->emptied, MAX_PAYLOAD)) && used + HEAD + n <= room) {
+	while ((n = ring_next_run(r, r->emptied, smaller(r->filled - r->emptied, MAX_PAYLOAD))) && used + HEAD + n <= room) {
 		ring_copy(r, r->emptied, n, put_head(to + used, DATA, n));
 		r->emptied += n;
 		used += HEAD + n;
@@ -84,14 +85,14 @@ static int is_quiet(const struct conn *c, int owners_end)
 void offload_start(struct conn *c, const struct offload_order *order, const int fds[3])
 {
 	int is_ours = c && c->handshake_done && !c->fuse && !c->offload && fds[2] >= 0;
-	size_t returned = order->window + (order->window / MAX_PAYLOAD + 3) * HEAD; /* the most that hand_back writes */
+	size_t returned = order->window + (order->window / (PIPE_BUF / 2) + 3) * HEAD; /* the most that hand_back writes: two runs exceed a page */
 	struct offload *o = NULL;
 	int refused = is_ours && !is_quiet(c, fds[1]);
 	if (is_ours && !refused && (c->back.size >= returned || resize_buffer(&c->back, returned)))
 		o = calloc(1, sizeof *o);
 	close(fds[1]);
 	if (o)
-		o->ring = ring_start(fds[2], order->sends, order->window);
+		o->ring = ring_start(fds[2], order->sends, order->in_runs, order->window);
 	else
 		close(fds[2]);
 	if (!o || !o->ring) {
@@ -154,6 +155,7 @@ void offload_received(struct conn *c, size_t n)
 	if (o->left) {
 		o->stored += n, o->left -= n;
 		if (!o->left) { /* only whole frames are written, so that a small write stays atomic among other writers of the pipe */
+			ring_mark_run(r, r->filled, o->stored);
 			r->filled += o->stored;
 			o->stored = o->have = 0;
 		}

@@ -7,11 +7,14 @@
 #include "relay.h"
 #include "pipe_thread.h"
 #include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
 #include <linux/close_range.h>
 #include <poll.h>
 #include <pthread.h>
 #include <string.h>
 #include <sys/eventfd.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -44,6 +47,61 @@ void ring_copy(struct ring *r, int64_t from, int64_t n, unsigned char *to)
 	struct iovec parts[2];
 	ring_span(r, from, n, parts);
 	memcpy(mempcpy(to, parts[0].iov_base, parts[0].iov_len), parts[1].iov_base, parts[1].iov_len);
+}
+
+void ring_mark_run(struct ring *r, int64_t from, int64_t n)
+{
+	struct iovec parts[2];
+	if (!r->cuts)
+		return;
+	ring_span(r, from, n, parts);
+	memset(r->cuts + from % r->size, 0, parts[0].iov_len);
+	memset(r->cuts, 0, parts[1].iov_len);
+	for (int64_t end = PIPE_BUF; end < n; end += PIPE_BUF)
+		r->cuts[(from + end - 1) % r->size] = 1;
+	r->cuts[(from + n - 1) % r->size] = 1;
+}
+
+int64_t ring_next_run(struct ring *r, int64_t from, int64_t n)
+{
+	int64_t run = 0, page = n < PIPE_BUF ? n : PIPE_BUF;
+	struct iovec parts[2];
+	if (!r->cuts)
+		return n;
+	while (run + PIPE_BUF <= n && r->cuts[(from + run + PIPE_BUF - 1) % r->size])
+		run += PIPE_BUF;
+	if (run)
+		return run;
+	ring_span(r, from, page, parts);
+	unsigned char *first = r->cuts + from % r->size, *last = memrchr(r->cuts, 1, parts[1].iov_len);
+	if (last)
+		return parts[0].iov_len + (last - r->cuts) + 1;
+	return (last = memrchr(first, 1, parts[0].iov_len)) ? last - first + 1 : page;
+}
+
+/* Read whole runs, as RunReader does, into room of at least PIPE_BUF. gauge is a pipe of one page. Returns as read(2) does. */
+static ssize_t read_runs(struct ring *r, int64_t at, int64_t room, const int gauge[2])
+{
+	int unread = 0;
+	ssize_t done = 0;
+	ioctl(r->pipe, FIONREAD, &unread);
+	int is_full = unread > PIPE_BUF && unread % PIPE_BUF == 0 && unread == fcntl(r->pipe, F_GETPIPE_SZ);
+	do {
+		unsigned char page[PIPE_BUF];
+		struct iovec parts[2];
+		ssize_t n = unread - done, most = (room - done) / PIPE_BUF * PIPE_BUF;
+		if ((!n || (n > PIPE_BUF && !is_full)) && (n = tee(r->pipe, gauge[1], PIPE_BUF, SPLICE_F_NONBLOCK)) > 0)
+			n = read(gauge[0], page, n);
+		if (n > 0) {
+			ring_span(r, at + done, n < most ? n : most, parts);
+			n = readv(r->pipe, parts, 2);
+		}
+		if (n <= 0)
+			return done ? done : n;
+		ring_mark_run(r, at + done, n);
+		done += n;
+	} while (done < unread && room - done >= PIPE_BUF);
+	return done;
 }
 
 /* Wait for these events of the pipe (0: none), or for the loop's signal. Returns 0 after a timeout. */
@@ -84,18 +142,20 @@ static int64_t read_pipe(struct ring *r)
 {
 	int64_t at = 0, burst = 0;
 	long last = 0, due = 0; /* when the last data came; when unpublished data must go */
-	int yields = 0;
+	int yields = 0, least = r->cuts ? PIPE_BUF : 1, gauge[2] = {-1, -1}; /* closed with the thread's descriptor table */
+	if (r->cuts && (pipe2(gauge, O_NONBLOCK) || fcntl(gauge[0], F_SETPIPE_SZ, PIPE_BUF) != PIPE_BUF))
+		return at;
 	while (!r->stop) {
 		struct iovec parts[2];
 		int64_t room = r->limit - at;
-		if (room <= 0) {
+		if (room < least) {
 			publish(r, &r->filled, at);
-			if (!wait_for_loop(r, &r->limit, at))
+			if (!wait_for_loop(r, &r->limit, at + least - 1))
 				break;
 			continue;
 		}
 		ring_span(r, at, room, parts);
-		ssize_t n = readv(r->pipe, parts, 2);
+		ssize_t n = r->cuts ? read_runs(r, at, room, gauge) : readv(r->pipe, parts, 2);
 		if (!n || (n < 0 && !would_block()))
 			break;
 		long now = now_us();
@@ -132,7 +192,7 @@ static int64_t write_pipe(struct ring *r)
 	int64_t at = 0;
 	while (!r->stop) {
 		struct iovec parts[2];
-		int64_t ready = r->filled - at;
+		int64_t ready = ring_next_run(r, at, r->filled - at);
 		if (!ready) {
 			if (!wait_for_loop(r, &r->filled, at))
 				break;
@@ -167,7 +227,7 @@ static int unshare_descriptors(const struct ring *r)
 static void drop_user(struct ring *r)
 {
 	if (!--r->users)
-		munmap(r, sizeof *r + r->size);
+		munmap(r, sizeof *r + (r->cuts ? 2 : 1) * r->size);
 }
 
 static void *run(void *ring)
@@ -211,14 +271,14 @@ static int start_thread(struct ring *r)
 	return !error && !r->done;
 }
 
-struct ring *ring_start(int pipe, int reads, int64_t size)
+struct ring *ring_start(int pipe, int reads, int in_runs, int64_t size)
 {
-	struct ring *r = mmap(NULL, sizeof *r + size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+	struct ring *r = mmap(NULL, sizeof *r + (in_runs ? 2 : 1) * size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	if (r == MAP_FAILED) {
 		close(pipe);
 		return NULL;
 	}
-	r->pipe = pipe, r->reads = reads, r->size = size, r->users = 1;
+	r->pipe = pipe, r->reads = reads, r->size = size, r->users = 1, r->cuts = in_runs ? r->data + size : NULL;
 	r->to_thread = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC), r->to_loop = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
 	int started = r->to_thread >= 0 && r->to_loop >= 0 && start_thread(r);
 	close(pipe);

@@ -89,7 +89,8 @@ void pump(struct conn *c);
 struct offload_order {
 	int64_t credit;  /* bytes that the sender may still send; negative after a drain */
 	uint32_t window; /* the channel's flow control window */
-	uint32_t sends;  /* whether the pipe is read, rather than written */
+	uint16_t sends;  /* whether the pipe is read, rather than written */
+	uint16_t in_runs; /* whether home's pipe has other writers */
 };
 void offload_start(struct conn *c, const struct offload_order *order, const int fds[3]); /* takes ownership of fds; c may be NULL */
 void offload_stop(struct conn *c);                                   /* begin to hand the pipe back */

@@ -267,3 +267,38 @@ async def test_data_beyond_the_window_and_before_a_hangup_reaches_a_late_reader(
         reader.go_on()
         await until(lambda: len(reader.data) == 2 * OUTPUT_WINDOW)
         assert reader.data == b"".join(pieces)
+
+
+@in_loop
+async def test_writes_stay_atomic_beside_another_writer() -> None:
+    """The pipe is offloaded and handed back repeatedly, with a backlog."""
+    r, w = os.pipe()
+    other, sizes = reopen(w, os.O_WRONLY), random.Random(1)
+    os.set_blocking(r, False)
+    home = home_pipe(w, "w", shared=True)
+    cell, guest = cell_end(home, "w", shared=True)
+    records = [b"<" + bytes(4094 if i % 300 < 50 else sizes.randrange(3000)) + b">" for i in range(6000)]
+    got, left, threads = bytearray(), sum(map(len, records)), set()
+
+    async def write() -> None:
+        for i, record in enumerate(records):
+            await write_all(guest, record)
+            if i % 1500 == 1499:
+                await cell.sync()
+
+    writing = asyncio.ensure_future(write())
+    while left:
+        await asyncio.sleep(0)
+        threads.add(len(pipe_threads()))
+        with contextlib.suppress(BlockingIOError):
+            got += (more := os.read(r, 5000))
+            left -= len(more) - more.count(b"x")
+            os.write(other, b"x")
+    await writing
+    pieces = [piece for piece in got.split(b"x") if piece]
+    assert b"".join(pieces) == b"".join(records) and all(piece.endswith(b">") for piece in pieces)
+    assert len(pieces) > 1 and 2 in threads
+    for end in (cell, home):
+        end.close()
+    for fd in (r, other, guest):
+        os.close(fd)

@@ -29,10 +29,10 @@ class Emptying:
     def __init__(self) -> None:
         self.stopped: list[str] = []
         self.listeners: list[Any] = []
-        self.busy = False
+        self.busy = set()
 
     def start(self, who: str, why: str, *, fast: bool) -> None:
-        self.busy = True
+        self.busy = {1}
 
     def running(self) -> int:
         return 0
@@ -83,7 +83,7 @@ def test_expelling_ends_when_it_is_known_where_everybody_went(node: AdminOrders)
     async def answer_late() -> None:
         await asyncio.sleep(2 * admin_orders._POLL_S)
         evictor.listeners[0]({"here": 7, "outcome": "stored", "to": "n1"})
-        evictor.busy = False
+        evictor.busy = set()
 
     async def run() -> dict[str, Any]:
         result, _ = await asyncio.gather(node.expel(item, fast=False), answer_late())
