@@ -36,6 +36,7 @@ class Flocks:
             self.release(fh)
             raise
         if kind == sc.F_UNLCK:
+            h.shared = False  # saves the search for other holders
             self.release(fh)
         else:
             h.held = [lock]
