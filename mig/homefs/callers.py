@@ -40,8 +40,8 @@ EXECUTES = "executes"
 STALE_OFFSET = "stale"
 """Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
 STALE_END, OVERWROTE_END = "appended", "overwrote"
-"""Not queries: the thread's write went to the host's end of the file, which is not home's, with or without O_APPEND. On the host it ends
-at offset ``name``.
+"""Reports that the thread's write went to the host's end of the file, which is not home's, with or without O_APPEND. On the host it ends
+at offset ``name``. The answer is whether it is an append with so many buffers that the host may split it.
 """
 READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""

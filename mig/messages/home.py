@@ -696,7 +696,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``executes``: is the file the program of any process of the guest?
     * ``long``: does the host's kernel take the file for longer than ``size``?
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
-    * ``appended``, ``overwrote``: no question; its write went to the host's end of the file, which is not home's.
+    * ``appended``, ``overwrote``: its write went to the host's end of the file, which is not home's. May the host split it?
     * ``pid``: no question; it opens a PID file.
     * ``output``: no question; the keeper first sends all that the guest has written to its pipes.
     * ``renamed``: no question; the keeper looks up ``path``, to which home has moved a directory.

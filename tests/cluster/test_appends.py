@@ -81,7 +81,7 @@ def test_an_append_in_the_middle_of_a_split_write_is_reported(guest: Servant, ho
     guest.do("os.write(fd, bytes(4000)); os.write(fd, bytes(96))")
     home.do("os.write(log, b'bbb')")
     guest.do("os.write(fd, bytes(10))")
-    assert guest.end() == 0 and f"has appended to {LOG} in the middle" in guest.last_words()
+    assert guest.end() == 0 and f"appended to {LOG} in the middle" in guest.last_words()
 
 
 @pytest.mark.thorough
@@ -96,3 +96,11 @@ def test_data_that_rwf_append_overwrites_is_reported(guest: Servant, home: Serva
 def test_a_lease_that_ignores_the_writer_at_home_is_reported(guest: Servant) -> None:
     guest.do("with open(LOG) as f: fcntl.fcntl(f, fcntl.F_SETLEASE, fcntl.F_RDLCK)")
     assert guest.end() == 0 and "has used F_SETLEASE or F_NOTIFY on n2" in guest.last_words()
+
+
+@pytest.mark.thorough
+def test_an_append_of_more_buffers_than_one_request_takes_is_reported(guest: Servant, home: Servant) -> None:
+    guest.do("fd = os.open(LOG, os.O_WRONLY | os.O_APPEND); os.write(fd, b'a')")
+    home.do("os.write(log, b'bbb')")
+    guest.do("os.writev(fd, [b'c'] * 600)")
+    assert guest.end() == 0 and guest.last_words().count(f"appended to {LOG} in the middle") == 1

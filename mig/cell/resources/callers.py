@@ -51,7 +51,9 @@ _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
-_LSEEK = 8
+_LSEEK, _PWRITEV = 8, 296
+_MAX_BUFFERS = 128
+"""The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
 _NO_OFFSET = (1 << 64) - 1
 
 
@@ -93,7 +95,7 @@ async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: Off
         return False
     if m.what == STALE_END:
         await asyncio.to_thread(offsets.watch_append, m.tid, m.ino, m.size)
-        return False
+        return (call := await _call(m.tid)).nr in (_WRITEV, _PWRITEV, _PWRITEV2) and call.args[2] > _MAX_BUFFERS
     if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
         return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
     call = await _call(m.tid)

@@ -1,11 +1,12 @@
 """Report the appends that go wrong because a host does not know where a file ends while others append to it too.
 
 Home puts an append at the real end, but the host's kernel computes the resulting file offset from its own size. It also splits a write
-that is very long or passes its page cache, and turns RWF_APPEND into a write at its own size.
+that is very long, has many buffers or passes its page cache, and turns RWF_APPEND into a write at its own size.
 """
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import time
@@ -50,11 +51,23 @@ class AppendLayer:
             self._check_torn(f, offset, size, end, is_direct=bool(flags & p.LOCKOWNER))
         if (offset != end if appends else offset < end) and self._o.keeper_answers and self._take_token(node.id):
             what = STALE_END if appends else OVERWROTE_END
-            return Deferred(partial(self._after_query, what, r.pid, node.number, offset + size), complete)
+            return Deferred(partial(self._after_query, what, r.pid, f, node.number, offset + size), complete)
         return reply
 
-    def _after_query(self, what: str, tid: int, ino: int, offset: int, answer: Callable[[], None]) -> None:
-        self._ask(what, tid, ino, lambda _: answer(), str(offset))
+    def _after_query(self, what: str, tid: int, f: OpenFile, ino: int, offset: int, answer: Callable[[], None]) -> None:
+        def heard(may_be_split: bool) -> None:
+            if may_be_split:
+                self._warn_torn(f)
+            answer()
+
+        self._ask(what, tid, ino, heard, str(offset))
+
+    def _warn_torn(self, f: OpenFile) -> None:
+        if f.node not in self._torn:
+            self._torn.add(f.node)
+            with contextlib.suppress(FileNotFoundError):  # the mount has ended
+                what = f"another process may have appended to {os.readlink(f'/proc/self/fd/{f.fd}')} in the middle of one of its writes"
+                self._o.warn(f"{what}; lock that file, or run it at home (mosrun -h)")
 
     def _take_token(self, node: int) -> bool:
         now = time.monotonic()
@@ -67,9 +80,7 @@ class AppendLayer:
 
     def _check_torn(self, f: OpenFile, offset: int, size: int, end: int, *, is_direct: bool) -> None:
         """Warn, once for each file, if another process has appended between two parts of what may be one write(2)."""
-        if f.split is not None and f.split[0] == offset and f.split[1] != end and f.node not in self._torn:
-            self._torn.add(f.node)
-            what = f"another process has appended to {os.readlink(f'/proc/self/fd/{f.fd}')} in the middle of what may be one of its writes"
-            self._o.warn(f"{what}; lock that file, or run it at home (mosrun -h)")
+        if f.split is not None and f.split[0] == offset and f.split[1] != end:
+            self._warn_torn(f)
         fills_page = not is_direct and size < mmap.PAGESIZE and (offset + size) % mmap.PAGESIZE == 0
         f.split = (offset + size, end + size) if fills_page or size > p.MAX_WRITE - mmap.PAGESIZE else None
