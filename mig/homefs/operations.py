@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from mig.homefs import directories, ioctls
+from mig.homefs import directories, ioctls, threads
 from mig.homefs import protocol as p
 from mig.homefs.coherence.contents import REMOTE, Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
@@ -303,11 +303,25 @@ class Operations(NameOperations):
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         f = self.handles.file(fh)
         self.nodes.mark_cached(r.node)
-        self._sharing.check_program(f.key, f.fd)
         if not flags & p.LOCKOWNER and self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
-            answer = partial(self._mapped.answer, f.key, f.fd, min(size, p.MAX_WRITE), offset)
-            return Deferred(partial(self._mapped.touched, f.key, f.fd), answer)
-        return f.read_into(r.data[:size], offset)
+            return self._read_shared_page(f, min(size, p.MAX_WRITE), offset)
+        done = f.read_into(r.data[:size], offset)
+        self._sharing.check_program(f.key, f.fd)  # afterwards, because a write changes the mtime before the data
+        return done
+
+    def _read_shared_page(self, f: OpenFile, size: int, offset: int) -> Deferred:
+        def begin(answer: Callable[[], None]) -> None:
+            def in_thread() -> None:  # the caller may be the thread that receives the keeper's answers
+                threads.start("program", answer)
+
+            self._mapped.touched(f.key, f.fd, in_thread if self._sharing.is_program(f.key) else answer)
+
+        def reply() -> bytes:
+            data = self._mapped.answer(f.key, f.fd, size, offset)
+            self._sharing.check_program(f.key, f.fd)
+            return data
+
+        return Deferred(begin, reply)
 
     def write(self, r: Request) -> bytes:
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)

@@ -170,6 +170,10 @@ class SharingTracker:
         if (use := self._uses.get(key)) is not None:
             self._programs.check(use, fd)
 
+    def is_program(self, key: Key) -> bool:
+        """Return whether :meth:`check_program` may block for the file."""
+        return (use := self._uses.get(key)) is not None and use.program is not None
+
     def is_watched(self, key: Key) -> bool:
         """Return whether opens of the file at home wait for the server's permission."""
         return (use := self._uses.get(key)) is not None and use.watched
