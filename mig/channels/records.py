@@ -31,7 +31,7 @@ class RunReader:
         if not size or (size > PIPE_BUF and (size % PIPE_BUF or size != fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ))):
             size = libc.tee(fd, self._gauge[1], MAX_PAYLOAD, os.SPLICE_F_NONBLOCK)
             os.read(self._gauge[0], size)
-        return os.read(fd, min(size, MAX_PAYLOAD))
+        return os.read(fd, min(size, MAX_PAYLOAD) or PIPE_BUF)  # an empty page is not the end of file
 
     def close(self) -> None:
         """Release the descriptors; idempotent."""

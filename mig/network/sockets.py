@@ -212,17 +212,17 @@ def closing(pid: int) -> list[Connection]:
 
     Takes some milliseconds if the namespace has any connection.
     """
-    return [o.connection for o in _orphans(pid, _CLOSING_STATES)] if in_use(pid, "TCP") else []
+    return list(unacknowledged(pid))
 
 
 def undelivered(pid: int) -> list[Connection]:
     """Return the orphaned connections in the network namespace of ``pid`` that have unacknowledged data."""
-    return [o.connection for o in _orphans(pid, _CLOSING_STATES) if o.unsent > 1] if in_use(pid, "TCP") else []  # the FIN counts as 1
+    return [connection for connection, size in unacknowledged(pid).items() if size]
 
 
 def unacknowledged(pid: int) -> dict[Connection, int]:
     """Return the connections of :func:`closing`, each with the number of bytes that its peer has yet to acknowledge."""
-    return {o.connection: max(0, o.unsent - 1) for o in _orphans(pid, _CLOSING_STATES)} if in_use(pid, "TCP") else {}
+    return {o.connection: max(0, o.unsent - 1) for o in _orphans(pid, _CLOSING_STATES)} if in_use(pid, "TCP") else {}  # 1 is the FIN
 
 
 class Diagnosed(NamedTuple):

@@ -127,10 +127,10 @@ class JobFiles:
         """The warnings about inputs that :meth:`check` has accepted."""
         found = []
         if self._inputs is not None and (sampled := self._inputs.verdict.sampled):
-            found.append(f"{', '.join(sampled)} was compared with the checkpoint only by size, time and samples")
+            found.append(f"{', '.join(sampled)} was compared only by size, time and samples; if it has changed, rerun the job")
         if self._inputs is not None and (upgraded := self._inputs.verdict.upgraded):
             more = f" and {len(upgraded) - 1} other libraries" if upgraded[1:] else ""
-            found.append(f"it repeats its work since the checkpoint with another version of {upgraded[0]}{more}")
+            found.append(f"it repeats its work since the checkpoint with another version of {upgraded[0]}{more}; check its results")
         return found
 
     async def are_unchanged(self) -> bool:

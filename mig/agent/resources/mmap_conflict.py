@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 
 from mig import timeouts, wire
 from mig.agent.guest import HomeGuest
+from mig.agent.lifecycle import State
 from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
@@ -160,10 +161,18 @@ class ConflictResolver:
         """Answer when the guest's output has reached its pipes. A keeper that is killing its guest does not respond."""
         await self._wait_for_move()
         if self._can_ask:
-            with contextlib.suppress(TimeoutError):
+            try:
                 await asyncio.wait_for(self._ask(Caller(id=next(self._numbers), what=FLUSH_OUTPUT, tid=0, ino=0)), timeouts.DYING())
+            except TimeoutError:
+                self.warn_interleaved(f"{self._guest.row.where} did not send it in time")
             await flush()
         await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
+
+    def warn_interleaved(self, why: str) -> None:
+        """Warn that the guest releases a lock before its output is delivered, unless it has exited or is lost."""
+        if self._guest.life.state is State.ACTIVE:
+            text = f"the output that it wrote under a file lock may be interleaved with that of others, because {why}; check that output"
+            self.notify(Notice(kind="error", text=text, prints=True))
 
     async def recall(self, reason: str) -> None:
         """Bring the running guest home, and retry until it is there."""

@@ -9,7 +9,7 @@ import os
 import time
 from functools import partial
 
-from mig import wire
+from mig import losses, wire
 from mig.agent import cgroups
 from mig.agent.clocks import caught_up
 from mig.agent.guest import HomeGuest
@@ -332,8 +332,7 @@ class Resources:
         written = self._tasks.spawn(all_of(*(end.synced() for end in self.externals.shared_outputs())))
         while (await asyncio.wait([written], timeout=_STALLED_S))[1] and self._guest.life.state is State.ACTIVE:
             if self._guest.life.is_busy or not self._guest.life.can_signal:
-                what = "the output that it wrote under a file lock may be interleaved with that of others, because its reader was stalled"
-                self.conflicts.notify(home.Notice(kind="error", text=f"{what} during a move or checkpoint; check that output", prints=True))
+                self.conflicts.warn_interleaved("its reader was stalled during a move or checkpoint")
                 break
         written.cancel()
 
@@ -342,7 +341,7 @@ class Resources:
 
     def _pipe_missed(self, path: str, wrote: bool) -> None:
         effect = "what it wrote is lost" if wrote else "may have got a false end of file"
-        text = f"a program at home has closed its named pipe {path} while it was away, and {effect}"
+        text = f"a program at home has closed its named pipe {path} while it was away, and {effect}; {losses.RUN_AGAIN}"
         self.conflicts.notify(home.Notice(kind="error", text=text, unreliable=wrote, prints=True))
         if not wrote and self._guest.life.state is State.ACTIVE:
             self._pipe_opened(path)
