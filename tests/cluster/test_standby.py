@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from mig.kernel import procfs
+from mig.kernel import inotify, procfs
 from tests.cluster.conftest import LabUnderTest, make_name
 from tests.support.faults.helpers import helpers, idle
 from tests.support.lab.helpers import GUESTS, PYTHON, migrate, wait_text
@@ -60,18 +60,24 @@ def child(pid: int, name: str) -> int:
     return found
 
 
-def bytes_read(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/io").read_text().split()[1])
-
-
 def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) -> None:
-    digest_of = f"md5sum {SHARED}/input"
-    digest = lab.run("n1", f"head -c 16M /dev/urandom > {SHARED}/input; sleep 0.1; {digest_of}", USER, check=True).stdout
-    assert away(lab, digest_of) == digest
-    first = idle(lab, "n1") + idle(lab, "n2")
-    before = bytes_read(server := child(first[0], FILE_SERVER))
-    assert away(lab, digest_of) == digest
-    assert (idle(lab, "n1") + idle(lab, "n2"), before > 16 << 20, bytes_read(server) - before < 1 << 20) == (first, True, True)
+    file = f"{SHARED}/input"
+    digest = lab.run("n1", f"head -c 1M /dev/urandom > {file}; sleep 0.1; md5sum {file}", USER, check=True).stdout
+    with contextlib.ExitStack() as stack:
+        reads = stack.enter_context(contextlib.closing(inotify.Watcher()))
+        reads.add(str(lab.path("n1", file)), inotify.IN_ACCESS)
+        job = lab.spawn("n1", ["mosrun", "-N", "n2", "python3", "-S", f"{GUESTS}/pin_pages.py", file, "end"], USER, cwd=AT)
+        lab.wait_for(lambda: lab.output("n1", job) == "pinned\n", "the first job has read its input")
+        (keeper,) = [h.pid for h in helpers(lab) if (h.node, h.kind, h.guest) == ("n2", "mig.cell.keeper", job)]
+        (guest,) = [pid for pid in procfs.tree(keeper) if procfs.comm(pid) == "python3"]
+        for fd, mode in ((8, os.O_PATH), (9, os.O_RDONLY)):
+            stack.callback(os.close, os.open(f"/proc/{guest}/fd/{fd}", mode))
+        lab.run("n1", f"touch {AT}/end", check=True)
+        lab.wait_for(lambda: idle(lab, "n1") and idle(lab, "n2"), "the helpers stand by")
+        first = idle(lab, "n1") + idle(lab, "n2")
+        assert reads.read()
+        assert away(lab, f"md5sum {file}") == digest
+        assert (idle(lab, "n1") + idle(lab, "n2"), reads.read()) == (first, [])
 
 
 @pytest.mark.parametrize(

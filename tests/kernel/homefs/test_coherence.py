@@ -118,6 +118,7 @@ def test_what_only_the_guest_uses_is_kept() -> None:
             for i in range(100):
                 fds = [os.open(str(i), os.O_RDWR), os.open(str(i), os.O_RDONLY)]
                 for fd in fds: assert len(os.pread(fd, 100000, 0)) == 100000
+                os.splice(fd, os.pipe()[1], 5000, 40000)  # the kernel cannot reclaim pages that are in a pipe
                 say("read"); sys.stdin.readline()
                 for fd in fds: assert os.pread(fd, 5000, 40000) == b"x" * 5000
                 say("again"); sys.stdin.readline()
