@@ -121,10 +121,11 @@ def started_again(lab: LabUnderTest, pid: int, times: int = 1) -> dict[str, Any]
 @pytest.mark.thorough
 def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Churning) -> None:
     lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
-    guest.save()
+    total = guest.save()["bytes"]
+    memory = Memory.load(guest.kept().memory(1)).size  # the rest varies with the guest's small mappings, and doubles while it has a child
     kill(lab, "n2", "mig-cell")
     move = started_again(lab, guest.pid)
-    assert move["mode"] == "post-copy" and move["bytes"] < 8 << 20
+    assert move["mode"] == "post-copy" and memory > 28 << 20 and move["bytes"] < total - memory + (64 << 10)
     guest.save()  # which waits for all of it
     guest.goes_on()
     lab.wait_for(lambda: not any(h.kind == "mig.cell.checkpoint_keeper" for h in helpers(lab)), "the source of its memory is gone")
