@@ -90,11 +90,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Serve(guest=guest):
             server.guest = Guest.from_map(guest.to_map())
             return f.GuestKnown()
-        case f.ShareOutput():
-            server.shares_output = True
-            return f.Shared()
-        case f.Share(pid=pid, fds=fds, output=output):
-            server.shares_output = output
+        case f.Share(pid=pid, fds=fds):
             server.descriptions.take(pid, fds)
             if fds:
                 server.guest_locks.start_worker()

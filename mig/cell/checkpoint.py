@@ -142,7 +142,7 @@ class CheckpointSource(HostSource):
         self.verify()
         await self.keeper.ask_agent(home.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), home.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
-        for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.reuseport_programs):
+        for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.tracers.reuseport_programs):
             self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
 
     async def send(self) -> int:

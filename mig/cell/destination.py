@@ -20,20 +20,18 @@ from mig import eventloop, paths, wire
 from mig.cell import agent_link, wall_clock
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
-from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
 from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
-from mig.cell.resources import databases, local_calls
-from mig.cell.resources.call_warnings import CallWarnings
+from mig.cell.resources import databases
 from mig.cell.resources.network import CellNetwork
-from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
-from mig.cell.resources.watches import WatchMonitor
+from mig.cell.resources.tracers import Tracers
 from mig.cell.restore import file_offsets
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.home_locks import HomeLocks
@@ -56,7 +54,6 @@ from mig.homefs.client import mount
 from mig.homefs.protocol import MOUNT_ID_SIZE
 from mig.kernel import libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
-from mig.kernel.tracepoints import Counter
 from mig.messages import home, pager
 from mig.messages.message import read
 from mig.messages.migration import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready, Taken
@@ -67,7 +64,7 @@ from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
 from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
-from mig.network import plain, reuseport, socket_state, sockets
+from mig.network import plain, socket_state, sockets
 from mig.network.internal import Internal
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
@@ -84,14 +81,9 @@ class DestinationKeeper(KeeperBase):
         super().__init__(conn, request, node)
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
-        self.call_warnings = CallWarnings(node.name)
-        self.reuseport_programs: Counter | None = None
+        self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
-        self.probes: PidProbes | None = None
-        self.watches: WatchMonitor | None = None
-        self.offset_queries: OffsetQueries | None = None
-        self.stale_offsets = local_calls.StaleOffsets()
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
@@ -253,7 +245,7 @@ class DestinationKeeper(KeeperBase):
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
             pins=True, shm=True,
         )  # fmt: skip
-        counting = asyncio.ensure_future(asyncio.to_thread(self._trace_local_calls))  # waits while another counter is being closed
+        tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
         await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         img = str(self.work / "img")
@@ -304,12 +296,14 @@ class DestinationKeeper(KeeperBase):
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
-        await counting
+        await tracing
         bind = self.mode == "remote"
-        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.offset_queries)
+        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.tracers.offset_queries)
         if self._served >= 0 and self.agreed.root_allowed:
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
+        if bind and self.request.syncs_output:
+            self.proxies.order = OutputOrder(self._is_freezing, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         if (word := await wire.arecv(self.conn)).get("op") == Fill.op:
             word = await self._fill()
@@ -338,18 +332,8 @@ class DestinationKeeper(KeeperBase):
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
 
-    def _trace_local_calls(self) -> None:
-        cgroup = self.prepared.cell.guest_cgroup.path
-        self.probes = PidProbes(cgroup, self.prepared.cell.init_pid, self.facts, self.children, self.tell_agent)
-        self.call_warnings.watch_processes(cgroup, f"/proc/{self.prepared.cell.init_pid}/root/proc")
-        if not self.request.relatives:
-            self.call_warnings.watch_signals(cgroup, self.facts)
-        if self.request.saves:
-            self.reuseport_programs = reuseport.count_attachments(cgroup)
-        if self.mode == "remote":
-            self.call_warnings.watch_files(cgroup, self.prepared.device)
-            self.watches = WatchMonitor(cgroup, self.prepared.root, self.prepared.device, self.tell_agent)
-            self.offset_queries = OffsetQueries(cgroup, self.facts.shared_files) if self.facts.shared_files else None
+    def _is_freezing(self) -> bool:
+        return self.held or self.row.state == "moving" or self.prepared.cell.guest_cgroup.is_freeze_requested()
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
@@ -482,9 +466,7 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
-        for tracer in (self.call_warnings, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
-            if tracer is not None:
-                tracer.close()
+        self.tracers.close()
         self.memory.close()
         self.shared.close()
         self.ipc.close()

@@ -22,6 +22,7 @@ from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
+from mig.cell.resources.tracers import Tracers
 from mig.cell.restore import locks
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.write_back import write_back
@@ -36,7 +37,6 @@ from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.facts import gather
 from mig.kernel import filelocks, pidfd, procfs
-from mig.kernel.tracepoints import Counter
 from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
@@ -78,7 +78,7 @@ class Host(Protocol):
     settings: Settings
     withheld: Withheld
     criu_crash: CriuCrash
-    reuseport_programs: Counter | None
+    tracers: Tracers
     held: bool
     """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
 

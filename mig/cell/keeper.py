@@ -28,7 +28,6 @@ from mig.cell.stored import StoredKeeper
 from mig.control_socket import Reply
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.homefs.callers import FLUSH_OUTPUT
 from mig.homefs.client import mount
 from mig.kernel import oom, priority, tracepoints
 from mig.kernel.cgroup import leave_unit
@@ -135,10 +134,8 @@ class Keeper(RunningKeeper):
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
-            case home.Caller(id=number, what=what) if what == FLUSH_OUTPUT:
-                self._tasks.spawn(self._flush_output(number))
             case home.Caller() as caller:
-                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets, self.offset_queries, self.probes))
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.tracers))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):
@@ -152,11 +149,6 @@ class Keeper(RunningKeeper):
             case home.AskBound(protocol=protocol, local=local):
                 address = self.network.who_has(protocol, local)
                 await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
-
-    async def _flush_output(self, number: int) -> None:
-        with contextlib.suppress(ConnectionError):
-            await self.proxies.flush_outputs()
-        await self.tell_agent(home.Answer(id=number, on=True))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
         """Handle a request from this node's omdiscd: freeze, resume, kill or inspect the guest."""

@@ -23,7 +23,6 @@ from mig.checkpoints import CUT_OFF
 from mig.checkpoints.lease import SILENT_S
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
-from mig.homefs import ioctls
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks
 from mig.messages import home
@@ -100,10 +99,10 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
-        if self.probes is not None:
-            self._tasks.spawn(self.probes.run())
-        if self.watches is not None:
-            self._tasks.spawn(lasting(partial(self.watches.run, self.guest)))
+        if self.tracers.probes is not None:
+            self._tasks.spawn(self.tracers.probes.run())
+        if self.tracers.watches is not None:
+            self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
         self._direct_signals.close()
         self.services.close()
@@ -140,8 +139,8 @@ class RunningKeeper(DestinationKeeper):
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await pending.drain(self.prepared.device)
-            if self.watches is not None:
-                await self.watches.finish()
+            if self.tracers.watches is not None:
+                await self.tracers.watches.finish()
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
             await self.network.drain(is_killed=os.WIFSIGNALED(status))
@@ -234,23 +233,23 @@ class RunningKeeper(DestinationKeeper):
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()
-            if self.offset_queries is not None:
-                await asyncio.to_thread(self.offset_queries.poll)
+            if self.tracers.offset_queries is not None:
+                await asyncio.to_thread(self.tracers.offset_queries.poll)
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
             await asyncio.sleep(1)
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
-        if self.probes is not None:
-            await self.probes.flush()
-        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.call_warnings.take()]
+        if self.tracers.probes is not None:
+            await self.tracers.probes.flush()
+        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        while self.positions is not None and self.positions.warnings:
-            notices.append(home.Notice(kind="error", text=self.positions.warnings.pop(0), prints=True))
-        notices += [home.Notice(kind="error", text=ioctls.describe_missed_seek(path), prints=True) for path in self.stale_offsets.take()]
+        for source in (self.positions, self.proxies.order):
+            while source is not None and source.warnings:
+                notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:
             await self.tell_agent(notice)
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import fcntl
 import os
+import select
 import socket
 from collections.abc import Callable, Iterable
 
@@ -91,7 +92,7 @@ class CellOutput(CellPipe):
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
         self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
-        self._is_synced = True
+        self._is_synced, self._is_flushed = True, True
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
@@ -125,6 +126,29 @@ class CellOutput(CellPipe):
         """Whether the guest has written nothing since the last :meth:`drain` or :meth:`sync` began."""
         return self._is_synced and not (self._source.open and unread(self._source.fd))
 
+    def watch(self, pipes: select.epoll, on_dirty: Callable[[], None], *, is_dirty: bool) -> None:
+        """Add the pipe to ``pipes``, and call ``on_dirty`` before data leaves it. ``is_dirty``: home may have earlier data."""
+        self._source.before_read = on_dirty
+        self._is_flushed &= not is_dirty
+        if not self._is_flushed:
+            on_dirty()
+        if self._source.open:
+            pipes.register(self._source.fd, select.EPOLLIN)
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether the guest has written anything that no :meth:`flush` covers."""
+        return not self._is_flushed or (self._source.open and unread(self._source.fd) > 0)
+
+    async def flush(self) -> asyncio.Future[None]:
+        """Like :meth:`sync`, and return a future for when that output is in home's pipe."""
+        await self._take_all()
+        self._is_flushed = True
+        written = asyncio.ensure_future(self._link.request(Kind.SYNC))
+        await self._link.request(Kind.STOP)
+        self.resume()
+        return written
+
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
         await self._take_all()
@@ -144,7 +168,7 @@ class CellOutput(CellPipe):
             self._source.take_all(self._capacity)
 
     def _stream(self, data: bytes) -> None:
-        self._is_synced = False
+        self._is_synced = self._is_flushed = False
         if runs := self._source.runs:
             self._link.send_each(runs)
         else:

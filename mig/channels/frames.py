@@ -33,7 +33,7 @@ class Kind(IntEnum):
     WANT = 6  # the sender has data, and wants CREDIT once a reader waits for it
     BROKEN = 7  # the receiver's side is closed (no pipe reader, terminal hung up); for a socket that we end, with a reason
     FIN = 8  # u32 serial: the guest has exited, and all data was sent
-    SYNC = 9  # u32 serial: send all that there is now, then ACK
+    SYNC = 9  # u32 serial: send all that there is now, then ACK; from a pipe's writer: ACK when all data so far is in the pipe
     TERMIOS = 10  # terminal modes (mig.channels.tty_modes); from home, plus a u32 count of the TERMIOS frames that it has received
     WINSIZE = 11  # struct winsize
     FLUSH = 12  # the guest flushed its unread input

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import socket
+from collections import deque
 from collections.abc import Callable
 
 from mig.channels.base import OUTPUT_WINDOW, HangupWatch, Sink, reopen
@@ -15,6 +16,8 @@ from mig.channels.home_end import HomePipe, placeholder_pipe
 from mig.channels.offload import PipeLink
 from mig.channels.output_dedup import OutputDedup
 from mig.channels.records import RunSink
+
+_MAX_SYNCS = 16
 
 
 class HomeOutput(HomePipe):
@@ -39,6 +42,7 @@ class HomeOutput(HomePipe):
         self._ended = False  # the guest had closed it, which its reader has seen
         self._sink: Sink | None = None
         self._written, self._progress = 0, asyncio.Event()
+        self._syncs: deque[tuple[int, bytes]] = deque()  # unanswered SYNC frames: what must be written first, and the serial
         self._watch: HangupWatch | None = None
         try:
             own = reopen(fd, os.O_WRONLY)
@@ -56,6 +60,15 @@ class HomeOutput(HomePipe):
         if self._link is not None and self._link.is_offloaded:
             return False
         return not self._left and (self._sink is None or not self._sink.pending)
+
+    def share(self) -> None:
+        """Prepare for other writers.
+
+        Their order relies on our ACK frames, which must bypass the input barrier: an invalidation may be waiting for a held change.
+        """
+        self.is_shared = True
+        if self._link is not None:
+            self._link.hold_next()
 
     def attach(self, sock: socket.socket) -> None:
         """Connect to a new cell. Frames from ``sock`` are not read until the previous connection has sent STOP."""
@@ -81,7 +94,12 @@ class HomeOutput(HomePipe):
     def _on_written(self, n: int) -> None:
         self._written += n
         self._progress.set()
+        self._answer_syncs()
         self._grant_credit()
+
+    def _answer_syncs(self) -> None:
+        while self._syncs and (self._sink is None or not self._sink.open or self._syncs[0][0] <= self._written):
+            self._send(Kind.ACK, self._syncs.popleft()[1])
 
     async def finished(self) -> None:
         """Wait until all output of the exited guest has been written to home's pipe."""
@@ -143,6 +161,8 @@ class HomeOutput(HomePipe):
     def _resume_output(self) -> None:
         """Grant more credit, or report a broken pipe, but only after the guest has repeated all output that was delivered."""
         if self.closed and not self._ended and not self._left:
+            if self._link is not None:
+                self._link.hold_next()
             self._send(Kind.BROKEN)
         else:
             self._grant_credit()
@@ -161,6 +181,9 @@ class HomeOutput(HomePipe):
         self._over = False
         self._gone.clear()
         self._link = PipeLink(self._next.pop(0), self._frame, self._lost, OUTPUT_WINDOW, self._window.open, self._grant_credit)
+        self._syncs.clear()
+        if self.is_shared:
+            self.share()
         self._link.start()
         self._window.open()
         self._resume_output()
@@ -186,6 +209,9 @@ class HomeOutput(HomePipe):
                 self._end_of_output()
             self._send(Kind.ACK, frame.payload)
             self._switch()
+        elif frame.kind is Kind.SYNC and len(self._syncs) < _MAX_SYNCS:
+            self._syncs.append((self._written + (self._sink.pending if self._sink is not None else 0), frame.payload))
+            self._answer_syncs()
         else:
             raise FrameError(f"{frame.kind.name} from the writer of a pipe")
 
@@ -218,6 +244,8 @@ class HomeOutput(HomePipe):
 
     def _broken(self) -> None:
         """Handle the close of the last read descriptor at home."""
+        while self._syncs:
+            self._send(Kind.ACK, self._syncs.popleft()[1])
         if self.closed:
             return
         self.closed = True

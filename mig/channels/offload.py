@@ -75,6 +75,11 @@ class PipeLink(Link):
             self._offload(sink.fd, credit, sends=False, in_runs=in_runs)
         return self.is_offloaded or (self._is_busy() and sink.open)
 
+    def hold_next(self) -> None:
+        """Make the next frame pass the input barrier. From the first call on, all others are exempt."""
+        if self.open:
+            links.hold_next(self._sock)
+
     async def reclaim(self) -> None:
         """Recall the pipe, and wait until the relay has stopped using it or the link is closed."""
         while self.is_offloaded:

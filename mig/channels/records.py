@@ -45,6 +45,7 @@ class RunSource(Source):
     _reader: RunReader | None = None
     runs: list[bytes] | None = None
     """The runs of which the latest data consists."""
+    before_read: Callable[[], None] | None = None
 
     def keep_runs(self) -> None:
         """Read in runs from now on; idempotent."""
@@ -53,6 +54,8 @@ class RunSource(Source):
 
     def read_some(self, n: int) -> bytes:
         """Read runs until they amount to ``n`` bytes or the pipe is empty."""
+        if self.before_read is not None:
+            self.before_read()
         if self._reader is None:
             return super().read_some(n)
         self.runs = [self._reader.read(self.fd)]

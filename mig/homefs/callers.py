@@ -47,8 +47,6 @@ READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
 RENAMED = "renamed"
 """Not a query: home has moved a directory to the path ``name``. Until the host looks that up, ``..`` and getcwd(2) follow the old one."""
-FLUSH_OUTPUT = "output"
-"""Not a query: the answer comes when the guest's output so far is in the pipes that it shares with other writers."""
 WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",

@@ -15,7 +15,6 @@ from mig.homefs import protocol as p
 from mig.homefs.coherence.cached_metadata import StaleEntryError
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
-from mig.homefs.locks.output_order import OutputOrderLayer
 from mig.homefs.operations import Operations
 from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, MissingName, Request
 from mig.kernel import libc
@@ -41,7 +40,6 @@ class ReplyOrder(Protocol):
 
     fenced: bool
     operations: Operations
-    output_order: OutputOrderLayer
 
     def process_changes(self) -> None: ...
     def is_coherent(self) -> bool: ...
@@ -234,16 +232,13 @@ class Channel:
             locks.interrupt(p.U64.unpack_from(r.body)[0])
         elif op in (p.SETLK, p.SETLKW):
             credentials.become(0, 0)
-            node, unique, body, wait, is_wanted = r.node, r.unique, bytes(r.body), op == p.SETLKW, r.cache & p.WANTS_DELEGATION
+            node, unique, wanted = r.node, r.unique, bytes(r.body) if r.cache & p.WANTS_DELEGATION else b""
 
-            def answer(marks: int, error: int) -> None:
-                marks |= p.DELEGATED if is_wanted and not error and self._home.delegate_locks(node, body, unique) else 0
-                self._home.in_order(partial(self._fail_late, unique | marks, error), locked=False)
+            def answer(error: int) -> None:
+                mark = p.DELEGATED if wanted and not error and self._home.delegate_locks(node, wanted, unique) else 0
+                self._home.in_order(partial(self._fail_late, unique | mark, error), locked=False)
 
-            def execute(marks: int) -> None:
-                locks.ask(node, memoryview(body), unique, partial(answer, marks), wait=wait)
-
-            self._home.output_order.on_lock(r, execute, wait=wait)
+            locks.ask(r.node, r.body, unique, answer, wait=op == p.SETLKW)
         else:
             self._fail(r.unique, errno.ENOSYS)
 

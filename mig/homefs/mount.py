@@ -34,7 +34,6 @@ from mig.homefs.handles import HandleTable
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
-from mig.homefs.locks.output_order import OutputOrderLayer
 from mig.homefs.locks.table import LockTable
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
@@ -72,7 +71,6 @@ class SharedState(Protocol):
 
     root_fd: int
     max_open: int
-    shares_output: bool
     guest: Guest
     validity: CacheTimeouts
     host_cache: Policy
@@ -140,7 +138,6 @@ class Mount:
         self._truncation = TruncationLayer(self.operations, server.ask_caller)
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
-        self.output_order = OutputOrderLayer(self.operations, server.ask_caller, lambda: server.shares_output and not self.locks.leaving)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -194,7 +191,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self.output_order.wrap(self._appends.wrap(self._pid_files.wrap(self.operations.table)))
+        self.operations.table = self._appends.wrap(self._pid_files.wrap(self.operations.table))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:

@@ -80,7 +80,6 @@ class Node:
     dropped: int = 0  # CTIME or MODSIZE: which of those the host's kernel has dropped, because the guest has changed them
     is_overtaken: bool = False  # a reply has overtaken the event of a change, which must still revoke the relay's older attributes
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
-    is_mutex: bool = False  # mig.homefs.locks.output_order
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     has_shrunk: bool = False  # its size in the host's kernel may be too large: mig.homefs.coherence.truncation
     read: bool = False  # the host has had some of its contents

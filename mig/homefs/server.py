@@ -101,7 +101,7 @@ class HomeServer:
         self.services, self.parts, self.access_log = ServiceFiles(), parts, AccessLog()
         self.groups: Groups = {} if groups is None else groups
         self.guest, self.is_view = Guest(), is_view
-        self.held, self.shares_output = OriginalFiles(), False
+        self.held = OriginalFiles()
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
         self.names = SavedSockets()

@@ -82,13 +82,6 @@ class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """The PID of the agent, which has the files open."""
     fds: dict[int, int]
     """The agent's descriptor for each file, by index in the guest's facts."""
-    output: bool = False
-    """Whether it writes to a pipe that has other writers."""
-
-
-@record(frozen=True, kw_only=True)
-class ShareOutput(Message, op="share output", by="the agent", answered=(Shared,)):
-    """The guest's output pipes get another writer, a part."""
 
 
 @record(frozen=True, kw_only=True)
@@ -492,5 +485,5 @@ class Unpark(Message, op="unpark", by="the agent", answered=(Unparked,)):
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
     LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals, Replicate, AskDescription,
-    Park, Unpark, ShareOutput,
+    Park, Unpark,
 )  # fmt: skip

@@ -150,6 +150,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home's file server decides about all permissions; that of an older version leaves some to the host's kernel."""
     opens_ahead: bool | None = None
     """Whether the cell may open mapped files before the freeze, because home reports those that change in between."""
+    syncs_output: bool | None = None
+    """Whether home acknowledges a SYNC frame of an output pipe."""
     saves: bool | None = None
     """Whether the guest is checkpointed. Home then serves its files even when it runs at home, so that its changes can be undone."""
     keeps_sockets: bool | None = None

@@ -19,6 +19,7 @@
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
  *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
+ *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
  *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
@@ -35,10 +36,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <openssl/err.h>
-#include <openssl/evp.h>
-#include <openssl/pem.h>
 #include <openssl/rand.h>
-#include <openssl/x509.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -57,7 +55,7 @@ struct order {
 };
 
 enum { DESCRIPTORS = 4 };
-enum { BARRIER_EVENT = 1 }; /* the epoll data of the barrier's socket; 0 is the control socket's, and all others point to a connection */
+enum { BARRIER_EVENT = 1, ORDER_EVENT }; /* the epoll data of those two sockets; 0 is the control socket's, and all others point to a connection */
 enum { PLAIN_EVENT = 1, OFFLOAD_EVENT = 2 }; /* flags in such a pointer */
 
 SSL_CTX *context;
@@ -65,35 +63,11 @@ struct conn *all;
 int control;
 static int epoll;
 
-static void die(const char *what)
+void die(const char *what)
 {
 	unsigned long e = ERR_get_error();
 	fprintf(stderr, "relay: %s: %s\n", what, e ? ERR_error_string(e, NULL) : strerror(errno));
 	exit(1);
-}
-
-static void make(const char *path)
-{
-	EVP_PKEY *key = EVP_EC_gen("P-256");
-	X509 *cert = X509_new();
-	if (!key || !cert)
-		die("no key");
-	X509_set_version(cert, 2);
-	ASN1_INTEGER_set(X509_get_serialNumber(cert), 1);
-	ASN1_TIME_set_string(X509_getm_notBefore(cert), "19700101000000Z");
-	ASN1_TIME_set_string(X509_getm_notAfter(cert), "99991231235959Z");
-	X509_NAME_add_entry_by_txt(X509_get_subject_name(cert), "CN", MBSTRING_ASC, (const unsigned char *)"mig", -1, -1, 0);
-	X509_set_issuer_name(cert, X509_get_subject_name(cert));
-	if (!X509_set_pubkey(cert, key) || !X509_sign(cert, key, EVP_sha256()))
-		die("no certificate");
-	int fd = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
-	FILE *f = fd < 0 ? NULL : fdopen(fd, "w");
-	if (!f)
-		die(path);
-	if (!PEM_write_PrivateKey(f, key, NULL, NULL, 0, NULL, NULL) || !PEM_write_X509(f, cert) || fflush(f) || fsync(fd) || fclose(f))
-		die(path);
-	X509_free(cert);
-	EVP_PKEY_free(key);
 }
 
 static void prepare(const char *path)
@@ -137,6 +111,12 @@ void add_offload(int fd, struct conn *c)
 		die("epoll_ctl");
 }
 
+static void add_socket(int fd, uint64_t event)
+{
+	if (epoll_ctl(epoll, EPOLL_CTL_ADD, fd, &(struct epoll_event){.events = EPOLLIN, .data.u64 = event}))
+		die("epoll_ctl");
+}
+
 /* Remove fd from the epoll set. Closing is not enough if another process holds the same open file description. */
 void forget(int fd)
 {
@@ -168,6 +148,7 @@ static void reap_closed(void)
 		*p = c->next;
 		tls_free(c);
 		tunnel_close(c);
+		output_order_drop(c);
 		cache_detach(c);
 		offload_free(c);
 		for (int i = 0; i < 2; i++) {
@@ -333,8 +314,12 @@ static int handle_command(void)
 	}
 	if (order.what == 'B') {
 		barrier_connect(fds[0]);
-		if (epoll_ctl(epoll, EPOLL_CTL_ADD, fds[0], &(struct epoll_event){.events = EPOLLIN, .data.u64 = BARRIER_EVENT}))
-			die("epoll_ctl");
+		add_socket(fds[0], BARRIER_EVENT);
+		return 1;
+	}
+	if (order.what == 'G' && given == 3) {
+		output_order_connect(fds, order.number);
+		add_socket(fds[0], ORDER_EVENT);
 		return 1;
 	}
 	if (order.what == 'W' && given == 3) {
@@ -443,6 +428,10 @@ static void serve(void)
 				barrier_receive();
 				continue;
 			}
+			if (events[i].data.u64 == ORDER_EVENT) {
+				output_order_receive();
+				continue;
+			}
 			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)(PLAIN_EVENT | OFFLOAD_EVENT));
 			if (c && !c->dead) {
 				note_event(c, &events[i]);
@@ -464,6 +453,7 @@ static void serve(void)
 		if (now_ms() - looked >= soon) {
 			looked = now_ms(), soon = LOOK_MS;
 			watchdog_check();
+			output_order_check();
 			for (struct conn *c = all; c; c = c->next) {
 				tunnel_report(c, 1);
 				if (!c->dead && check_tcp(c))
@@ -480,7 +470,7 @@ static void serve(void)
 int main(int argc, char **argv)
 {
 	if (argc == 3 && !strcmp(argv[1], "--make")) {
-		make(argv[2]);
+		make_certificate(argv[2]);
 		return 0;
 	}
 	if (argc != 5 || strcmp(argv[1], "--serve") || strcmp(argv[3], "--control")) {

@@ -68,7 +68,11 @@ extern SSL_CTX *context;
 extern struct conn *all;
 extern int control; /* the socket to the owner; -1 once that has closed it */
 
+/* certificate.c */
+void make_certificate(const char *path);
+
 /* relay.c */
+_Noreturn void die(const char *what);
 int resize_buffer(struct buffer *b, size_t size);
 void add(int fd, struct conn *c);     /* add fd to the epoll set */
 void hand_over(int fd, struct conn *c); /* update the connection and the events of fd in the epoll set */
@@ -126,6 +130,15 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n);   /* as c
 int behind_timeout(const struct conn *c);                                /* as cache_timeout */
 size_t behind_overdue(struct conn *c, unsigned char *to, size_t room);   /* as cache_overdue, but the last message may be incomplete */
 void behind_output(struct conn *c);        /* data or EOF was just read from the owner */
+
+/* output_order.c */
+void output_order_connect(const int fds[3], uint32_t pid); /* the keeper's socket, PIPES and DIRTY; its PID if the guest is root's, else 0 */
+void output_order_receive(void);                           /* that socket is readable */
+int output_order_hold(struct conn *c, const unsigned char *message, size_t n); /* 0: the request may pass */
+struct conn *output_order_next(void);                      /* the connection of the first request that may pass now, or NULL */
+size_t output_order_take(struct conn *c, unsigned char *message); /* that request and its length, if it is this connection's; else 0 */
+void output_order_drop(const struct conn *c);              /* the connection is dead */
+void output_order_check(void);                             /* release all if the keeper is silent; call this every few seconds */
 
 /* cache.c */
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */

@@ -64,7 +64,7 @@ static void plain_is_full(struct conn *c, int full)
 /* Return the milliseconds until a FUSE connection has messages of the relay's own to send, or -1. */
 int own_timeout(struct conn *c)
 {
-	int pin = cache_timeout(c), queued = behind_timeout(c);
+	int pin = output_order_next() == c ? 0 : cache_timeout(c), queued = behind_timeout(c);
 	return behind_excludes(c) ? -1 : pin < 0 || (queued >= 0 && queued < pin) ? queued : pin;
 }
 
@@ -83,9 +83,14 @@ static int read_plain(struct conn *c)
 	size_t own = c->offload && !c->plain_in ? offload_frames(c, to, room) : behind_overdue(c, to, room); /* the owner's frames go first */
 	if (!own)
 		own = cache_overdue(c, to);
-	ssize_t n = own ? (ssize_t)own : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
+	size_t held = own ? 0 : output_order_take(c, to);
+	if (!own && !held && c->fuse == FUSE && output_order_next() && behind_excludes(output_order_next()))
+		return 0; /* more promises would keep that connection waiting */
+	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;
+	if (n > 0 && c->fuse == FUSE && !own && !held && output_order_hold(c, to, n))
+		return 1;
 	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = behind_request(c, to, n))))
 		return 1;
 	if (n > 0 && c->lasting)

@@ -40,7 +40,7 @@ HEADER = 1 + _DIGEST + _TEXT
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
-_WRITE_BEHIND, _WRITTEN, _OFFLOAD = b"O", b"E", b"I"
+_WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -274,6 +274,12 @@ def start_write_behind() -> None:
     """Enable write-behind (``behind.c``) for our relay's mount, before its first lock. All output of its users must pass that relay."""
     with _lock:
         _running().control.send(_ORDER.pack(0, _WRITE_BEHIND))
+
+
+def order_output(tickets: int, pipes: int, dirty: int, *, is_root: bool) -> None:
+    """Make our relay hold changes to files while ``pipes`` or ``dirty`` is readable (:mod:`mig.cell.resources.output_order`)."""
+    with _lock:
+        socket.send_fds(_running().control, [_ORDER.pack(os.getpid() if is_root else 0, _OUTPUT_ORDER)], [tickets, pipes, dirty])
 
 
 async def written() -> None:

@@ -75,7 +75,55 @@ def test_output_under_a_file_lock_stays_together(lab: Any, call: str) -> None:
 
 @pytest.mark.thorough
 def test_a_guest_whose_unlock_waits_for_a_stalled_reader_can_move(lab: Any) -> None:
-    writer = "flock lock sh -c 'printf %200000s x; : > written'; until test -e go; do sleep 0.1; done"
+    writer = "flock lock sh -c ': > written; printf %200000s x'; until test -e go; do sleep 0.1; done"
     job = f'{{ mosrun -N n2 sh -c "{writer}" & await written; sleep 1; move $! n3; touch go; wait; }} | {{ await go; wc -c; }}'
     said = lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True)
     assert said.stdout == "200000\n" and "may be interleaved" in said.stderr
+
+
+IN_TURNS = """
+import fcntl, os, sys, time
+who, way, lock = sys.argv[1], sys.argv[2], open("lock", "w")
+other = "ab".replace(who, "")
+acquire, release = {
+    "directory": (lambda: os.mkdir("turn"), lambda: os.rmdir("turn")),
+    "flag": (lambda: os.unlink(who), lambda: open(other, "w").close()),
+    "trylock": (lambda: fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB), lambda: fcntl.flock(lock, fcntl.LOCK_UN)),
+}[way]
+open(who, "w").close()
+while not os.path.exists("go"): time.sleep(0.02)
+for _ in range(30):
+    while True:
+        try: acquire(); break
+        except (FileExistsError, FileNotFoundError, BlockingIOError): time.sleep(0.001)
+    os.write(1, (50000).to_bytes(2, "big") + (who + "\\n").encode() * 24999)
+    release()
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("way", ["directory", "flag", "trylock"])
+def test_output_of_jobs_that_take_turns_stays_together(lab: Any, way: str) -> None:
+    job = JOBS["two guests"].replace("writer a", f"writer a {way}").replace("writer b", f"writer b {way}").replace("touch go", "mv b go")
+    said = lab.run("n1", f"{SETUP}echo {shlex.quote(IN_TURNS)} > writer; {job}; test ! -e failed", 1000, check=True)
+    assert ast.literal_eval(said.stdout) == {"a": 30, "b": 30} and "interleaved" not in said.stderr
+
+
+@pytest.mark.thorough
+def test_output_precedes_the_release_of_a_lock_from_before_the_move(lab: Any) -> None:
+    first = "exec 9> lock; flock 9; : > a; until test -e go; do :; done; yes a | head -200000; exec 9>&-; sleep 1"
+    job = f"{{ sh -c '{first}' & await a; move $! n2; touch go; flock lock echo b; wait; }} | {{ await go; sleep 1; uniq; }}"
+    assert lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True).stdout == "a\nb\n"
+
+
+@pytest.mark.thorough
+def test_a_reader_that_exits_releases_a_held_change(lab: Any) -> None:
+    job = "{ mosrun -N n2 sh -c ': > a; printf %200000s x; : > b'; true; } | { await a; sleep 2; test ! -e b; }"
+    assert lab.run("n1", f"{SETUP}{job} && test -e b", 1000, check=True).stderr == ""
+
+
+@pytest.mark.long
+def test_a_reader_that_waits_for_a_held_change_gets_it_with_a_warning(lab: Any) -> None:
+    job = "{ mosrun -N n2 sh -c 'printf %200000s x & sleep 1; touch a b c; wait'; true; } | { await c; wc -c; }"
+    said = lab.run("n1", SETUP + job, 1000, check=True)
+    assert (said.stdout, said.stderr.count("its reader was more than 30 s behind")) == ("200000\n", 1)

@@ -150,11 +150,7 @@ class Externals:
         """Prepare the output pipes for another writer, a part."""
         for end in self._ends.values():
             if isinstance(end, HomeOutput):
-                end.is_shared = True
-
-    def shared_outputs(self) -> list[HomeOutput]:
-        """Return the output pipes that have other writers."""
-        return [end for end in self._ends.values() if isinstance(end, HomeOutput) and end.is_shared]
+                end.share()
 
     def mirrors(self) -> dict[int, HomeMirror]:
         """Return the mirrored input pipes by external id."""

@@ -16,12 +16,11 @@ from collections.abc import Awaitable, Callable
 
 from mig import timeouts, wire
 from mig.agent.guest import HomeGuest
-from mig.agent.lifecycle import State
 from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, FLUSH_OUTPUT, RENAMED, WITH_NUMBER
+from mig.homefs.callers import COMES_HOME, RENAMED, WITH_NUMBER
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -96,8 +95,8 @@ class ConflictResolver:
             if not answer.done():
                 answer.set_result(False)
 
-    async def listen(self, files: FileServerLink, on_pipe: Callable[[Key, list[str]], None], flush: Callable[[], Awaitable[None]]) -> None:
-        """Answer the file server's queries until it exits. ``on_pipe`` gets its reports of named pipes, and ``flush`` drains output."""
+    async def listen(self, files: FileServerLink, on_pipe: Callable[[Key, list[str]], None]) -> None:
+        """Answer the file server's queries until it exits. ``on_pipe`` gets its reports of named pipes."""
         try:
             while True:
                 match read(await wire.arecv(files.questions), *fileserver_queries.QUESTIONS):
@@ -105,8 +104,6 @@ class ConflictResolver:
                         self._tasks.spawn(self._offer(files, offer))
                     case fileserver_queries.Lacks() as lacking:
                         self._tasks.spawn(self._on_missing_file(files, lacking))
-                    case fileserver_queries.Caller(id=number, what=what) if what == FLUSH_OUTPUT:
-                        self._tasks.spawn(self._flush_output(files, number, flush))
                     case fileserver_queries.Caller() as caller:
                         self._tasks.spawn(self._ask_caller(files, caller))
                     case fileserver_queries.Dying(id=number):
@@ -156,23 +153,6 @@ class ConflictResolver:
                     await self._ask(StandStill(id=next(self._numbers), on=False))
             finally:
                 self._is_coming = False
-
-    async def _flush_output(self, files: FileServerLink, number: int, flush: Callable[[], Awaitable[None]]) -> None:
-        """Answer when the guest's output has reached its pipes. A keeper that is killing its guest does not respond."""
-        await self._wait_for_move()
-        if self._can_ask:
-            try:
-                await asyncio.wait_for(self._ask(Caller(id=next(self._numbers), what=FLUSH_OUTPUT, tid=0, ino=0)), timeouts.DYING())
-            except TimeoutError:
-                self.warn_interleaved(f"{self._guest.row.where} did not send it in time")
-            await flush()
-        await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
-
-    def warn_interleaved(self, why: str) -> None:
-        """Warn that the guest releases a lock before its output is delivered, unless it has exited or is lost."""
-        if self._guest.life.state is State.ACTIVE:
-            text = f"the output that it wrote under a file lock may be interleaved with that of others, because {why}; check that output"
-            self.notify(Notice(kind="error", text=text, prints=True))
 
     async def recall(self, reason: str) -> None:
         """Bring the running guest home, and retry until it is there."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import logging
 import os
@@ -37,9 +36,6 @@ from mig.sandbox.view import View
 from mig.tasks import Tasks, all_of
 
 log = logging.getLogger(__name__)
-
-_STALLED_S = 0.5
-"""Seconds for which an unlock waits for a slow reader while that keeps the guest from being frozen."""
 
 
 class Resources:
@@ -155,11 +151,11 @@ class Resources:
         return mount_api.place(self.view.path) == mount_api.place(f"/proc/{self._guest.pid}/root")
 
     async def _share(self) -> None:
-        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files(), output=bool(self.externals.shared_outputs())), f.Shared)
+        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
 
     async def _configure_server(self) -> None:
         """Set up a file server that has just started."""
-        self._tasks.spawn(self.conflicts.listen(self.files, self._peers.add, self._flush_output))
+        self._tasks.spawn(self.conflicts.listen(self.files, self._peers.add))
         if self._is_tracked:
             await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
@@ -326,15 +322,6 @@ class Resources:
             case _:
                 return False
         return True
-
-    async def _flush_output(self) -> None:
-        """Wait until the output that has arrived is in the pipes with other writers (:mod:`mig.homefs.locks.output_order`)."""
-        written = self._tasks.spawn(all_of(*(end.synced() for end in self.externals.shared_outputs())))
-        while (await asyncio.wait([written], timeout=_STALLED_S))[1] and self._guest.life.state is State.ACTIVE:
-            if self._guest.life.is_busy or not self._guest.life.can_signal:
-                self.conflicts.warn_interleaved("its reader was stalled during a move or checkpoint")
-                break
-        written.cancel()
 
     def _pipe_opened(self, path: str) -> None:
         self._tasks.spawn(self.conflicts.recall(f"a program at home has opened its named pipe {path}"))

@@ -251,7 +251,6 @@ class Parts:
         """Return the part's facts with our descriptors for all that it shares. A host's claims about its identity are not trusted."""
         ours, me, externals = self._guest.facts, os.getpid(), self._resources.externals
         externals.share_outputs()
-        await self._resources.files.ask(file_server.ShareOutput(), file_server.Shared)
         ends = [self._terminal(e) if e.kind == "tty" else self._pipe(s, part, e) for e in part.facts.externals]
         files = []
         for index, f in zip(part.files, part.facts.shared_files, strict=True):

@@ -9,10 +9,10 @@ import os
 from collections.abc import Awaitable, Callable
 
 from mig import losses
-from mig.cell.children.probes import PidProbes
 from mig.cell.guest import Guest
 from mig.cell.resources.local_calls import StaleOffsets
 from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.tracers import Tracers
 from mig.homefs.callers import (
     AT_OFFSET,
     AT_POSITION,
@@ -57,10 +57,7 @@ _MAX_BUFFERS = 128
 _NO_OFFSET = (1 << 64) - 1
 
 
-async def answer(
-    guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets, queries: OffsetQueries | None,
-    probes: PidProbes | None,
-) -> None:  # fmt: skip
+async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], tracers: Tracers) -> None:
     """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's.
 
     An answer is sent even after an unexpected error, because the thread would otherwise wait forever.
@@ -69,9 +66,9 @@ async def answer(
     try:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             if m.what != READS_PID:
-                on = await _evaluate(guest, m, offsets, queries)
-            elif probes is not None:
-                await probes.report({m.size}, from_file=True)
+                on = await _evaluate(guest, m, tracers.stale_offsets, tracers.offset_queries)
+            elif tracers.probes is not None:
+                await tracers.probes.report({m.size}, from_file=True)
     except Exception as e:
         log.exception("the query %r about thread %d failed", m.what, m.tid)
         losses.report(f"one of its file operations could not be inspected ({e}), and may have had another result than at home")

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
+from mig.cell.resources.output_order import OutputOrder
 from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
@@ -49,6 +50,8 @@ class Proxies:
         self.proxied = {e.id for e in externals}
         self.agent_pid = 0
         """PID of the home agent if it runs on this node, otherwise 0."""
+        self.order: OutputOrder | None = None
+        """What orders changes to files after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -147,8 +150,14 @@ class Proxies:
             else:
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = CellTerminal(tty_masters[e.id], sock, prefix=prefix, pids=guest.pids, on_lost=_lost)
+        self._order_outputs()
         for p in list(self._live.values()):
             p.start()
+
+    def _order_outputs(self) -> None:
+        for e in self.externals:
+            if e.shared and self.order is not None and isinstance(p := self._live.get(e.id), CellOutput):
+                self.order.add(p)
 
     def _socket(self, number: int, end: socket.socket, connection: socket.socket, prefix: bytes, guest: Guest) -> CellSocket:
         def closed() -> None:  # it is no external any more
@@ -214,6 +223,7 @@ class Proxies:
             if isinstance(p := self._live.get(e.id), CellOutput):
                 e.shared = True
                 p.share()
+        self._order_outputs()
 
     def mirrors(self) -> dict[int, CellMirror]:
         """Return the mirrored input pipes by external ID."""
@@ -259,6 +269,8 @@ class Proxies:
         """Close everything; idempotent."""
         for p in list(self._live.values()):
             p.close()
+        if self.order is not None:
+            self.order.close()
         for s in self._socks.values():
             s.close()
         for fd in [*self._ours.values(), *self._real.values()]:

@@ -77,7 +77,7 @@ class WriteBehindLayer:
 
     def _delegate(self, r: Request, handle: int) -> None:
         """Mark the reply to ``r`` if the host may close ``handle`` by itself, and write to it if it is writable."""
-        if not self._is_allowed() or self._o.nodes.get(r.node).is_mutex:
+        if not self._is_allowed():
             return
         f = self._o.handles.files.get(handle)
         if f is not None and f.flags & os.O_ACCMODE:
@@ -96,7 +96,7 @@ class WriteBehindLayer:
         if f is None or f.flags & os.O_ACCMODE != os.O_RDWR or not self._is_allowed():  # only then are readers at home tracked
             return False
         self._o.nodes.mark_cached(f.node)
-        return self._sharing.cache_mode(f.key) is CacheMode.ALONE and not self._o.nodes.by_id[f.node].is_mutex
+        return self._sharing.cache_mode(f.key) is CacheMode.ALONE
 
     def _top_directory(self, number: int) -> int:
         """Return the highest directory above a file on the same file system.  Inotify would report a reserve in the file's own."""

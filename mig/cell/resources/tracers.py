@@ -1,0 +1,56 @@
+"""All detectors of one guest's calls that its cell's kernel executes without telling home."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from mig.cell.children.probes import PidProbes
+from mig.cell.children.reporter import ProcessReporter
+from mig.cell.prepared_cell import PreparedCell
+from mig.cell.resources.call_warnings import CallWarnings
+from mig.cell.resources.local_calls import StaleOffsets
+from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.watches import WatchMonitor
+from mig.homefs import ioctls
+from mig.kernel.tracepoints import Counter
+from mig.messages.message import Message
+from mig.messages.migration import KeepersRequest
+from mig.network import reuseport
+
+
+class Tracers:
+    """The detectors for a guest on ``node``. Those that it does not need stay None."""
+
+    def __init__(self, node: str) -> None:
+        self._calls = CallWarnings(node)
+        self.stale_offsets = StaleOffsets()
+        self.reuseport_programs: Counter | None = None
+        self.probes: PidProbes | None = None
+        self.watches: WatchMonitor | None = None
+        self.offset_queries: OffsetQueries | None = None
+
+    def start(
+        self, prepared: PreparedCell, request: KeepersRequest, children: ProcessReporter, tell: Callable[[Message], Awaitable[None]]
+    ) -> None:
+        """Start them before the guest runs. Blocks while another process closes a tracepoint."""
+        cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
+        self.probes = PidProbes(cgroup, init, facts, children, tell)
+        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc")
+        if not request.relatives:
+            self._calls.watch_signals(cgroup, facts)
+        if request.saves:
+            self.reuseport_programs = reuseport.count_attachments(cgroup)
+        if request.kind == "remote":
+            self._calls.watch_files(cgroup, prepared.device)
+            self.watches = WatchMonitor(cgroup, prepared.root, prepared.device, tell)
+            self.offset_queries = OffsetQueries(cgroup, facts.shared_files) if facts.shared_files else None
+
+    def take_warnings(self) -> list[str]:
+        """Return the warnings that have become due. Each is returned once."""
+        return [*self._calls.take(), *map(ioctls.describe_missed_seek, self.stale_offsets.take())]
+
+    def close(self) -> None:
+        """Stop them all. Idempotent."""
+        for tracer in (self._calls, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
+            if tracer is not None:
+                tracer.close()

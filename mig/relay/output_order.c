@@ -1,0 +1,164 @@
+/* output_order: the host's relay holds a guest's change to a file until its earlier output is in the pipes that have other writers.
+ *
+ * See mig/cell/resources/output_order.py. One poll(2) tells whether output may be in flight. If so, the request is set aside, as if it had
+ * not been read yet, until the keeper echoes a u64 ticket. Other requests pass. One ticket is outstanding at a time. Ticket 0 from the
+ * keeper is a heartbeat; to the keeper it says that requests were released without its answer.
+ */
+#include "relay.h"
+#include <fcntl.h>
+#include <linux/fuse.h>
+#include <poll.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+/* In the order in which they must be polled: the keeper sets DIRTY before it reads a pipe. */
+enum { PIPES, DIRTY, POLLED };
+enum { SILENT_MS = 10000 }; /* the keeper itself may be waiting for an inode that a held request has locked */
+enum { LOCKED_NODES = 4096 };
+
+struct held {
+	struct held *next;
+	struct conn *conn; /* only the device from which it was read takes its reply */
+	uint64_t ticket;
+	size_t size;
+	unsigned char message[];
+};
+
+static int keeper = -1;
+static uint32_t keeper_pid;
+static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}};
+static struct held *first;
+static uint64_t wanted, asked, answered;
+static long heard_at;
+static unsigned char was_locked[LOCKED_NODES]; /* by node; a collision only holds a close in vain */
+
+static void ask(void)
+{
+	if (asked != answered || wanted <= asked)
+		return;
+	asked++, heard_at = now_ms();
+	send(keeper, &asked, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
+}
+
+static void disconnect(void)
+{
+	if (keeper >= 0) {
+		forget(keeper);
+		close(keeper);
+		close(polled[PIPES].fd);
+		close(polled[DIRTY].fd);
+	}
+	keeper = -1, answered = asked = wanted;
+}
+
+void output_order_connect(const int fds[3], uint32_t pid)
+{
+	disconnect();
+	keeper = fds[0], polled[PIPES].fd = fds[1], polled[DIRTY].fd = fds[2], keeper_pid = pid;
+}
+
+void output_order_receive(void)
+{
+	uint64_t ticket;
+	ssize_t n = recv(keeper, &ticket, sizeof ticket, MSG_DONTWAIT);
+	if (n < 0 && would_block())
+		return;
+	heard_at = now_ms();
+	if (n != sizeof ticket) {
+		disconnect();
+	} else if (ticket == asked) {
+		answered = ticket;
+		ask();
+	}
+}
+
+/* Return whether another process may take the request for its turn: it changes a name or attributes, or may release a lock. */
+static int is_signal(const struct fuse_in_header *in, const unsigned char *body, size_t size)
+{
+	union {
+		struct fuse_open_in open;
+		struct fuse_lk_in lock;
+	} b = {0};
+	memcpy(&b, body, size < sizeof b ? size : sizeof b);
+	switch (in->opcode) {
+	case FUSE_CREATE: case FUSE_MKNOD: case FUSE_MKDIR: case FUSE_SYMLINK: case FUSE_LINK: case FUSE_UNLINK: case FUSE_RMDIR:
+	case FUSE_RENAME: case FUSE_RENAME2: case FUSE_SETATTR: case FUSE_SETXATTR: case FUSE_REMOVEXATTR:
+		return 1;
+	case FUSE_OPEN:
+		return !!(b.open.flags & (O_ACCMODE | O_TRUNC));
+	case FUSE_SETLK: case FUSE_SETLKW:
+		was_locked[in->nodeid % LOCKED_NODES] = 1;
+		return b.lock.lk.type != F_WRLCK;
+	case FUSE_FLUSH:
+		return was_locked[in->nodeid % LOCKED_NODES];
+	}
+	return 0;
+}
+
+static int must_wait(const unsigned char *message, size_t n)
+{
+	struct fuse_in_header in;
+	if (n < sizeof in)
+		return 0;
+	memcpy(&in, message, sizeof in);
+	if (in.opcode == FUSE_INTERRUPT) /* it must not overtake its request */
+		return first != NULL;
+	int is_guest = in.uid || (keeper_pid && in.pid != keeper_pid);
+	return is_signal(&in, message + sizeof in, n - sizeof in) && keeper >= 0 && is_guest && poll(polled, POLLED, 0);
+}
+
+int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
+{
+	if (!must_wait(message, n))
+		return 0;
+	struct held *h = malloc(sizeof *h + n), **last = &first;
+	if (!h)
+		abort(); /* the request would overtake the output */
+	wanted = asked + (keeper >= 0);
+	*h = (struct held){NULL, c, wanted, n};
+	memcpy(h->message, message, n);
+	while (*last)
+		last = &(*last)->next;
+	*last = h;
+	ask();
+	return 1;
+}
+
+struct conn *output_order_next(void)
+{
+	return first && first->ticket <= answered ? first->conn : NULL;
+}
+
+size_t output_order_take(struct conn *c, unsigned char *message)
+{
+	if (output_order_next() != c)
+		return 0;
+	struct held *h = first;
+	size_t n = h->size;
+	memcpy(message, h->message, n);
+	first = h->next;
+	free(h);
+	for (c = all; c; c = c->next) /* one may have yielded to this request, or have the next */
+		c->again |= c->fuse == FUSE;
+	return n;
+}
+
+void output_order_drop(const struct conn *c)
+{
+	for (struct held **at = &first, *h; (h = *at);)
+		if (h->conn == c) {
+			*at = h->next;
+			free(h);
+		} else {
+			at = &h->next;
+		}
+}
+
+void output_order_check(void)
+{
+	if (asked != answered && now_ms() - heard_at >= SILENT_MS) {
+		answered = asked = wanted;
+		send(keeper, &(uint64_t){0}, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL);
+	}
+}
