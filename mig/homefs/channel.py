@@ -22,6 +22,7 @@ from mig.kernel import libc
 log = logging.getLogger(__name__)
 
 _CLOSES = (p.FLUSH, p.RELEASE, p.RELEASEDIR)
+_BATCH = 16
 
 
 class Rights(Protocol):
@@ -57,13 +58,15 @@ class Channel:
         self._sock, self._groups, self._rights, self._home = sock, groups, rights, home
         self._guest = rights.guest
         self._sending = threading.Lock()
+        self._batch: list[bytes] = []  # replies to prefetches, which our thread sends together
+        self._thread = 0
 
     def run(self) -> None:
         """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message."""
         libc.unshare(libc.CLONE_FS)  # an umask of our own
         credentials, request = Credentials(self._groups, self._guest), Request()
         buffer = p.lazy_buffer(2 * p.MAX_MESSAGE)
-        have = 0
+        have, self._thread = 0, threading.get_ident()
         while n := self._sock.recv_into(buffer[have:] if have else buffer):
             have += n
             pos = 0
@@ -81,6 +84,7 @@ class Channel:
                 pos += length
             for message in closed:  # RELEASE comes last, because no process waits for its reply
                 self._dispatch(message, request, credentials)
+            self._send_batch()
             if pos == have:
                 have = 0
             elif pos:
@@ -95,6 +99,8 @@ class Channel:
         _, op, r.unique, r.node, uid, gid, r.pid, _, r.cache = p.IN_HEADER.unpack_from(m)
         r.uid = uid
         r.body = m[p.IN_HEADER.size :]
+        if len(self._batch) >= (_BATCH if r.cache & p.IS_PREFETCH else 1):
+            self._send_batch()
         if r.cache & p.IS_ANSWERED:
             self._execute_answered(op, r, gid, credentials)
             return
@@ -124,10 +130,10 @@ class Channel:
             if op in IN_ORDER:
                 self._home.in_order(partial(self._fail_late, r.unique, e.errno or errno.EIO), locked=op not in UNLOCKED)
             else:
-                self._fail(r.unique, e.errno or errno.EIO)
+                self._reply(r.unique, e.errno or errno.EIO)
         except Exception:  # a malformed message or a bug: only this request fails
             log.exception("request %d failed", op)
-            self._fail(r.unique, errno.EIO)
+            self._reply(r.unique, errno.EIO)
         else:
             if isinstance(reply, Deferred):
                 reply.begin(partial(self._answer_late, r.unique, reply.reply))
@@ -137,6 +143,12 @@ class Channel:
                 self._home.in_order(partial(self._answer_late, r.unique, reply), locked=op not in UNLOCKED)
             else:
                 self._answer(r, reply)
+
+    def _send_batch(self) -> None:
+        if self._batch:
+            with self._sending:
+                self._sock.sendall(b"".join(self._batch))
+            self._batch.clear()
 
     def _become_guest(self, uid: int, gid: int, credentials: Credentials) -> None:
         who = self._guest.act_as(uid, gid)
@@ -165,7 +177,7 @@ class Channel:
             self._home.abort(r.node, e)
             raise EOFError("a request that the host had acknowledged has failed") from e
         if r.unique & p.DROP_ALL:
-            self._fail(p.SYNC_NUMBER | p.DROP_ALL, 0)
+            self._reply(p.SYNC_NUMBER | p.DROP_ALL, 0)
 
     def _answer_late(self, unique: int, reply: bytes | Callable[[], bytes]) -> None:
         """Send a deferred reply; callable from any thread."""
@@ -182,7 +194,7 @@ class Channel:
     def _fail_late(self, unique: int, error: int, body: bytes = b"") -> None:
         """Send a deferred errno; callable from any thread."""
         try:
-            self._fail(unique, error, body)
+            self._reply(unique, error, body)
         except OSError:
             pass  # the connection is gone, and the mount with it
 
@@ -240,18 +252,21 @@ class Channel:
 
             locks.ask(r.node, r.body, unique, answer, wait=op == p.SETLKW)
         else:
-            self._fail(r.unique, errno.ENOSYS)
+            self._reply(r.unique, errno.ENOSYS)
 
-    def _fail(self, unique: int, error: int, body: bytes = b"") -> None:
-        """Send an errno, or 0.  A ``body`` is for the relay."""
+    def _reply(self, unique: int, error: int, body: bytes = b"") -> None:
+        """Send a reply with an errno, or 0.  The ``body`` of an error is for the relay."""
+        message = p.OUT_HEADER.pack(p.OUT_HEADER.size + len(body), -error, unique) + body
+        if unique & p.PREFETCH_NUMBER and threading.get_ident() == self._thread:
+            self._batch.append(message)
+            return
         with self._sending:
-            self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(body), -error, unique) + body)
+            self._sock.sendall(message)
 
     def _answer(self, r: Request, reply: bytes | int) -> None:
+        if not isinstance(reply, int):
+            return self._reply(r.unique, 0, reply)
+        n = p.OUT_HEADER.size + reply
+        p.OUT_HEADER.pack_into(r.buffer, 0, n, 0, r.unique)
         with self._sending:
-            if isinstance(reply, int):
-                n = p.OUT_HEADER.size + reply
-                p.OUT_HEADER.pack_into(r.buffer, 0, n, 0, r.unique)
-                self._sock.sendall(r.buffer[:n])
-            else:
-                self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, r.unique) + reply)
+            self._sock.sendall(r.buffer[:n])

@@ -25,6 +25,7 @@ from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
+from mig.homefs.coherence.prefetch import PrefetchLayer
 from mig.homefs.coherence.truncation import TruncationLayer
 from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
@@ -146,6 +147,7 @@ class Mount:
         self._write_behind = WriteBehindLayer(
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
+        self._prefetch = PrefetchLayer(self.operations, self._host_cache, partial(self._may_prefetch, server))
         self._listener = server.listener
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
@@ -163,6 +165,7 @@ class Mount:
             time.sleep(0.002)
         if self.fenced or not self.operations.expires_only or len(self.nodes.by_id) > parking.MAX_NODES:
             return False
+        self._prefetch.stop()
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)
         self._changes.catch_up()
         stale = self.nodes.stale_entries()
@@ -198,6 +201,11 @@ class Mount:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
+        self.operations.table = self._prefetch.wrap(self.operations.table)
+
+    def _may_prefetch(self, server: SharedState) -> bool:
+        """Return whether requests may come ahead of the guest.  A checkpoint or guard would take their files for its inputs."""
+        return self._may_delegate(server) and not self._access_log.on
 
     def _may_delegate(self, server: SharedState) -> bool:
         """Return whether requests may follow behind.  With an undo log a close may wait for the keeper, whose answer would wait for it."""

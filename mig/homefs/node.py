@@ -69,6 +69,7 @@ class Node:
     lookups: int = 1
     handles: int = 0  # open files: they pin the descriptor
     regular: bool = False
+    is_code: bool = False  # mig.homefs.special.code_files
     socket: bool = False
     virtual: bool = False  # below /sys, or synthetic
     asked: int = 0  # counts GETATTR replies before reads while the file was shared

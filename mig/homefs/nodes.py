@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from mig.homefs.coherence.cached_metadata import CachedMetadata
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -154,6 +154,7 @@ class NodeTable(CachedMetadata):
             if pinned:
                 node.handles |= NAMELESS
             node.used = self._tick
+            node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)
             node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
             keep = self._grant_attributes(node, st, self._mode_of(node), until)
@@ -166,6 +167,11 @@ class NodeTable(CachedMetadata):
         self._raise_size(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
+
+    def _names_above(self, node: Node) -> Iterator[bytes]:
+        """Yield the names of the node's directories, the nearest first.  Renames at home can make this endless."""
+        while (above := self.by_id.get(node.parent)) is not None:
+            yield (node := above).name
 
     def _is_virtual(self, key: tuple[int, int], parent: int, name: bytes) -> bool:
         """Return whether a file lies below /sys or is synthetic.  The path decides, because a guard's replica of /sys is on a disk."""
@@ -188,7 +194,7 @@ class NodeTable(CachedMetadata):
     def _is_stable(self, node: Node, st: os.stat_result) -> bool:
         if stat.S_ISDIR(st.st_mode):
             return self._reports_all(node.parent) and self._changes.reports_all(node.key)
-        is_lasting = stat.S_ISLNK(st.st_mode) or (node.regular and is_code(node.name))
+        is_lasting = stat.S_ISLNK(st.st_mode) or node.is_code
         return is_lasting and st.st_nlink == 1 and self._is_in_watched_directory(node)
 
     def _reports_all(self, directory: int) -> bool:

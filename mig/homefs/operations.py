@@ -25,7 +25,6 @@ from mig.homefs.name_operations import RENAME_EXCHANGE, NameOperations, componen
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
-from mig.homefs.special.code_files import is_code
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -261,7 +260,7 @@ class Operations(NameOperations):
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # closing this file must not release locks
             self._ahead[node.id] = settled(version(os.fstat(fd)))
-        no_flush = r.uid != 0 and not flags & os.O_ACCMODE and is_code(node.name) and not self.locks.has_record_locks(node.id)
+        no_flush = r.uid != 0 and not flags & os.O_ACCMODE and node.is_code and not self.locks.has_record_locks(node.id)
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)

@@ -117,6 +117,8 @@ BARRIER_ACK = b"\x01"
 # our additions for the relay's cache (mig/relay/cache.c); home uses none of them unless a request has HAS_CACHE
 HAS_CACHE, WOULD_CACHE = 1, 2  # in the padding of IN_HEADER
 CACHEABLE, DROP_ALL = 1 << 63, 1 << 62  # in the unique number of a reply
+IS_PREFETCH, WOULD_PREFETCH = 64, 128  # mig/relay/prefetch.c; the PID of such a LOOKUP is the node that it expects, or 0
+PREFETCHABLE, PREFETCH_NUMBER = 1 << 57, 1 << 58  # in the unique number of a reply, and of a prefetch
 LOCAL_HANDLE = 1 << 63
 """The mark of a file handle that the relay has made up.  It is followed by 31 bits of node ID and 32 of a counter."""
 PIN = 4096

@@ -45,6 +45,7 @@ struct request {
 	uint64_t unique, confirms;
 	uint32_t opcode, invalidations;
 	struct delegation wanted;
+	int only_reads;
 };
 
 union body {
@@ -79,7 +80,7 @@ static struct {
 static int is_due;
 static long due_at;
 
-static int is_ours(const struct conn *c)
+int behind_has(const struct conn *c)
 {
 	return mount && c->cache == mount;
 }
@@ -130,7 +131,7 @@ static void release_sender(void)
 	if (!sender || queue.to || promised > confirmed)
 		return;
 	for (struct conn *c = all; c; c = c->next)
-		if (c != sender && is_ours(c) && c->plain_in)
+		if (c != sender && behind_has(c) && c->plain_in)
 			c->again = 1;
 	sender = NULL;
 }
@@ -305,7 +306,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	if (!r)
 		abort(); /* without the record, a promise could be queued behind the request */
 	*r = (struct request){requests, c, in->unique, promised, in->opcode, cache_all_invalidations(mount),
-			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0}};
+			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0},
+			      fuse_only_reads(in->opcode, b->open.flags)};
 	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	requests = r;
@@ -317,7 +319,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 {
 	struct fuse_in_header in;
 	union body b = {0};
-	if (!is_ours(c) || n < sizeof in)
+	if (!behind_has(c) || n < sizeof in)
 		return cache_request(c, message, n);
 	memcpy(&in, message, sizeof in);
 	memcpy(&b, message + sizeof in, n - sizeof in < sizeof b ? n - sizeof in : sizeof b);
@@ -377,7 +379,7 @@ static void accept_delegation(struct request *r, int is_new, const unsigned char
 size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 {
 	struct fuse_out_header out;
-	if (!is_ours(c))
+	if (!behind_has(c))
 		return cache_reply(c, message, n);
 	memcpy(&out, message, sizeof out);
 	int is_delegated = out.unique & DELEGATED && !out.error, has_attributes = out.unique & HAS_ATTRIBUTES && !out.error;
@@ -413,12 +415,20 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 
 int behind_excludes(const struct conn *c)
 {
-	return sender && sender != c && is_ours(c);
+	return sender && sender != c && behind_has(c);
 }
 
 int behind_is_idle(const struct conn *c)
 {
-	return is_ours(c) && !is_busy(NULL);
+	return behind_has(c) && !is_busy(NULL);
+}
+
+int behind_is_changing(void)
+{
+	for (struct request *r = requests; r; r = r->next)
+		if (!r->only_reads)
+			return 1;
+	return 0;
 }
 
 static int may_return_locks(const struct conn *c)
@@ -428,7 +438,7 @@ static int may_return_locks(const struct conn *c)
 
 int behind_timeout(const struct conn *c)
 {
-	if (!is_ours(c) || behind_excludes(c))
+	if (!behind_has(c) || behind_excludes(c))
 		return -1;
 	expire_locks();
 	if (is_due || may_return_locks(c))
@@ -460,7 +470,7 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 
 void behind_output(struct conn *c)
 {
-	if (!sender || is_ours(c))
+	if (!sender || behind_has(c))
 		return;
 	if (promised > confirmed)
 		c->ticket = promised;
@@ -487,10 +497,10 @@ void behind_start(void)
 
 void behind_stop(struct conn *c)
 {
-	if (!is_ours(c))
+	if (!behind_has(c))
 		return;
 	for (struct conn *other = all; other; other = other->next)
-		other->dead |= written > confirmed || is_ours(other);
+		other->dead |= written > confirmed || behind_has(other);
 	if (written <= confirmed) /* the end of the mount closes all files and releases all locks */
 		confirm(promised);
 	wake_waiter();

@@ -45,6 +45,7 @@ struct entry {
 	uint32_t generation, total, open_flags;
 	long sent_at;
 	int is_cacheable;         /* only then it has a body */
+	int error;
 	unsigned char body[];
 };
 
@@ -122,17 +123,14 @@ uint32_t cache_all_invalidations(const struct cache *k)
 	return k->shared->total + k->drops;
 }
 
-static uint32_t generation(struct cache *k, uint64_t node)
+uint32_t cache_generation(const struct cache *k, uint64_t node)
 {
 	return cache_invalidations(k, node) + k->generations[node % GENERATIONS] + k->drops;
 }
 
 static struct entry **slot(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
 {
-	uint64_t hash = in->nodeid * 0x9e3779b97f4a7c15;
-	for (size_t i = 0; i < in->len - sizeof *in; i++)
-		hash = (hash ^ body[i]) * 0x100000001b3;
-	return &k->slots[(hash ^ hash >> 32) % SLOTS];
+	return &k->slots[fuse_hash(in, body) % SLOTS];
 }
 
 /* -- listings ----------------------------------------------------------------------------------------------------------------- */
@@ -184,7 +182,7 @@ static void accept_listing(struct cache *k, const struct entry *e, int error, in
 	uint64_t made;
 	if (e->in.opcode == FUSE_LOOKUP && error == -ENOENT && size) {
 		listing_add_all(l = begin_listing(k, e, e->in.nodeid), body + 1, size - 1);
-		if (e->generation != generation(k, e->in.nodeid))
+		if (e->generation != cache_generation(k, e->in.nodeid))
 			listing_clear(l);
 	} else if (e->in.opcode == FUSE_MKDIR && !error && is_marked && size >= sizeof made) {
 		memcpy(&made, body, sizeof made);
@@ -221,19 +219,31 @@ static void keep_end(struct cache *k, const struct entry *e, const unsigned char
 
 /* -- repeated replies --------------------------------------------------------------------------------------------------------- */
 
+static const struct entry *find(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
+{
+	static const struct entry unlisted = {.error = ENOENT};
+	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in))
+		return &unlisted;
+	const struct entry *e = *slot(k, in, body);
+	if (!e || !fuse_is_same(&e->in, e->body, in, body) || e->generation != cache_generation(k, in->nodeid))
+		return NULL;
+	return in->opcode == FUSE_OPEN || now_ms() - e->sent_at < MISSING_MS ? e : NULL; /* a file's entry and attributes have a timeout */
+}
+
+int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
+{
+	return find(k, in, body) != NULL;
+}
+
 /* Answer a LOOKUP, ACCESS or OPEN from the cache if possible. */
 static int replay(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
 {
 	struct cache *k = c->cache;
-	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in))
-		return fuse_reply(c->plain, in->unique, ENOENT, NULL, 0);
-	struct entry *e = *slot(k, in, body);
-	if (!e || e->in.opcode != in->opcode || e->in.nodeid != in->nodeid || e->in.uid != in->uid || e->in.gid != in->gid ||
-	    e->in.len != in->len || memcmp(e->body, body, in->len - sizeof *in) || e->generation != generation(k, in->nodeid))
+	const struct entry *e = find(k, in, body);
+	if (!e)
 		return 0;
 	if (in->opcode != FUSE_OPEN)
-		return now_ms() - e->sent_at < MISSING_MS && fuse_reply(c->plain, in->unique, in->opcode == FUSE_LOOKUP ? ENOENT : 0, NULL, 0);
-	/* An OPEN needs no timeout: the kernel's entry and attributes of the file have one. */
+		return fuse_reply(c->plain, in->unique, e->error, NULL, 0);
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
@@ -247,7 +257,7 @@ static int read_small(struct conn *c, const struct fuse_in_header *in, const uns
 	struct fuse_read_in r;
 	memcpy(&r, body, sizeof r);
 	struct small_file *f = c->cache->small[r.fh % SMALL_FILES];
-	if (!f || f->handle != r.fh || f->node != in->nodeid || f->generation != generation(c->cache, f->node) || r.offset >= f->size)
+	if (!f || f->handle != r.fh || f->node != in->nodeid || f->generation != cache_generation(c->cache, f->node) || r.offset >= f->size)
 		return 0;
 	return fuse_reply(c->plain, in->unique, 0, f->data + r.offset, r.size < f->size - r.offset ? r.size : f->size - r.offset);
 }
@@ -345,13 +355,12 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */
 		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body, size) : first, unlinks ? unlinks->serial : 0,
-				    generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable};
+				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0};
 		memcpy(e->body, body, cacheable ? size : 0);
 		k->waiting = e;
 	}
 	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
-	uint16_t flags = HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING : 0);
-	memcpy(message + sizeof in - sizeof flags, &flags, sizeof flags);
+	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING : 0));
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
 		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
@@ -393,11 +402,11 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 		memcpy(message, &out, sizeof out);
 		n = out.len;
 	}
-	int repeats = is_open || (e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT) || (e->in.opcode == FUSE_ACCESS && !out.error);
+	int repeats = is_open || (e->in.opcode == FUSE_LOOKUP && out.error) || (e->in.opcode == FUSE_ACCESS && !out.error);
 	if (marks & CACHEABLE && e->is_cacheable && repeats) {
 		at = slot(k, &e->in, e->body);
 		free(*at);
-		*at = e;
+		*at = e, e->error = -out.error;
 	} else {
 		free(e);
 	}

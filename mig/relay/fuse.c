@@ -40,6 +40,33 @@ int fuse_is_quick(uint32_t opcode, uint32_t flags)
 	return 0;
 }
 
+int fuse_only_reads(uint32_t opcode, uint32_t flags)
+{
+	switch (opcode) {
+	case FUSE_LOOKUP: case FUSE_GETATTR: case FUSE_ACCESS: case FUSE_READLINK: case FUSE_READ: case FUSE_FLUSH: case FUSE_RELEASE:
+	case FUSE_OPENDIR: case FUSE_READDIR: case FUSE_READDIRPLUS: case FUSE_RELEASEDIR: case FUSE_FORGET: case FUSE_BATCH_FORGET:
+	case FUSE_GETXATTR: case FUSE_LISTXATTR: case FUSE_STATFS: case FUSE_LSEEK:
+		return 1;
+	case FUSE_OPEN:
+		return !(flags & (O_ACCMODE | O_TRUNC));
+	}
+	return 0;
+}
+
+uint32_t fuse_hash(const struct fuse_in_header *in, const unsigned char *body)
+{
+	uint64_t hash = in->nodeid * 0x9e3779b97f4a7c15;
+	for (size_t i = 0; i < in->len - sizeof *in; i++)
+		hash = (hash ^ body[i]) * 0x100000001b3;
+	return hash ^ hash >> 32;
+}
+
+int fuse_is_same(const struct fuse_in_header *a, const unsigned char *a_body, const struct fuse_in_header *b, const unsigned char *b_body)
+{
+	return a->opcode == b->opcode && a->nodeid == b->nodeid && a->uid == b->uid && a->gid == b->gid && a->len == b->len &&
+	       !memcmp(a_body, b_body, a->len - sizeof *a);
+}
+
 /* Return the errno with which the request always fails, or 0. */
 static int constant_error(uint32_t opcode, const unsigned char *body, size_t n)
 {

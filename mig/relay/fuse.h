@@ -15,4 +15,12 @@ void fuse_add_flag(unsigned char *request, uint16_t flag);
 
 /* Return whether home executes a request without waiting for a disk or another guest. flags: the first word of its body. */
 int fuse_is_quick(uint32_t opcode, uint32_t flags);
+
+/* Return whether a request changes no name, contents or attributes other than the atime. flags: as above. */
+int fuse_only_reads(uint32_t opcode, uint32_t flags);
+
+/* Hash or compare requests, apart from their unique numbers and processes. */
+struct fuse_in_header;
+uint32_t fuse_hash(const struct fuse_in_header *in, const unsigned char *body);
+int fuse_is_same(const struct fuse_in_header *a, const unsigned char *a_body, const struct fuse_in_header *b, const unsigned char *b_body);
 #endif

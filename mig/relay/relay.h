@@ -123,6 +123,8 @@ int barrier_timeout(void);          /* release an overdue ticket; returns the mi
 void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */
 void behind_notify(int fd);                /* close fd when all writes so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
+int behind_has(const struct conn *c);      /* whether it belongs to the mount that writes behind */
+int behind_is_changing(void);              /* whether home may be executing a request of that mount that changes something */
 int behind_is_idle(const struct conn *c);  /* whether it belongs to the mount, and no request of that waits for home */
 int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */
 size_t behind_request(struct conn *c, unsigned char *message, size_t n); /* as cache_request, which it calls; 0: answered or queued */
@@ -130,6 +132,12 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n);   /* as c
 int behind_timeout(const struct conn *c);                                /* as cache_timeout */
 size_t behind_overdue(struct conn *c, unsigned char *to, size_t room);   /* as cache_overdue, but the last message may be incomplete */
 void behind_output(struct conn *c);        /* data or EOF was just read from the owner */
+
+/* prefetch.c */
+size_t prefetch_request(struct conn *c, unsigned char *message, size_t n); /* as behind_request, which it calls */
+size_t prefetch_reply(struct conn *c, unsigned char *message, size_t n);   /* as behind_reply, which it calls */
+int prefetch_timeout(const struct conn *c);                                /* as cache_timeout */
+size_t prefetch_overdue(struct conn *c, unsigned char *to);                /* as cache_overdue */
 
 /* output_order.c */
 void output_order_connect(const int fds[3], uint32_t pid); /* the keeper's socket, PIPES and DIRTY; its PID if the guest is root's, else 0 */
@@ -145,6 +153,8 @@ void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
+uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
+int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body); /* a reply to this LOOKUP, ACCESS or OPEN */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */

@@ -61,11 +61,17 @@ static void plain_is_full(struct conn *c, int full)
 	}
 }
 
+static int sooner(int a, int b)
+{
+	return a < 0 || (b >= 0 && b < a) ? b : a;
+}
+
 /* Return the milliseconds until a FUSE connection has messages of the relay's own to send, or -1. */
 int own_timeout(struct conn *c)
 {
-	int pin = output_order_next() == c ? 0 : cache_timeout(c), queued = behind_timeout(c);
-	return behind_excludes(c) ? -1 : pin < 0 || (queued >= 0 && queued < pin) ? queued : pin;
+	if (behind_excludes(c))
+		return -1;
+	return output_order_next() == c ? 0 : sooner(sooner(cache_timeout(c), behind_timeout(c)), prefetch_timeout(c));
 }
 
 /* Read plaintext from the owner's side into the up buffer. */
@@ -83,6 +89,8 @@ static int read_plain(struct conn *c)
 	size_t own = c->offload && !c->plain_in ? offload_frames(c, to, room) : behind_overdue(c, to, room); /* the owner's frames go first */
 	if (!own)
 		own = cache_overdue(c, to);
+	if (!own && !(own = prefetch_overdue(c, to)) && !behind_timeout(c))
+		return 1; /* its requests were queued */
 	size_t held = own ? 0 : output_order_take(c, to);
 	if (!own && !held && c->fuse == FUSE && output_order_next() && behind_excludes(output_order_next()))
 		return 0; /* more promises would keep that connection waiting */
@@ -91,7 +99,7 @@ static int read_plain(struct conn *c)
 		c->plain_in = 0;
 	if (n > 0 && c->fuse == FUSE && !own && !held && output_order_hold(c, to, n))
 		return 1;
-	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = behind_request(c, to, n))))
+	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = prefetch_request(c, to, n))))
 		return 1;
 	if (n > 0 && c->lasting)
 		lasting_taken(c, n);
@@ -150,7 +158,7 @@ static int answer_fuse(struct conn *c)
 		}
 		if (b->to - b->from < length)
 			break;
-		size_t for_kernel = behind_reply(c, b->data + b->from, length);
+		size_t for_kernel = prefetch_reply(c, b->data + b->from, length);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
 		if (for_kernel && write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
 			c->plain_end = c->plain_gone = moved = 1;

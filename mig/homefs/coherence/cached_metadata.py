@@ -16,6 +16,7 @@ from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.node import CTIME, MODSIZE, SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
+from mig.homefs.special.code_files import is_code
 
 
 class StaleEntryError(OSError):
@@ -252,7 +253,7 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             node = self._by_key.get((st.st_dev, st.st_ino))
             if node is not None:
-                node.parent, node.name = parent, name
+                node.parent, node.name, node.is_code = parent, name, node.regular and is_code(name, ())
                 self._add_dentry((parent, name), node.id)
 
     def forget(self, node_id: int, count: int) -> None:

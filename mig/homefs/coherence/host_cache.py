@@ -14,7 +14,6 @@ all such replies for it, so they are ordered like its attributes: before later r
 
 from __future__ import annotations
 
-import errno
 import os
 import threading
 import time
@@ -45,6 +44,7 @@ BUSY_S = 2.0
 _RELEASED = 1024
 """Number of released local handles that are remembered, because a PIN on the other connection may arrive after the RELEASE."""
 _CREATING = (p.CREATE, p.MKDIR, p.MKNOD, p.SYMLINK, p.LINK)
+_PLAIN = 0o100000 | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC  # the first is the kernel's O_LARGEFILE
 _REPEATABLE = p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH
 
 
@@ -169,13 +169,13 @@ class HostCacheLayer:
     def _lookup(self, inner: Do, r: Request) -> bytes | int | Deferred:
         try:
             return inner(r)
-        except FileNotFoundError:
-            if r.cache & p.WOULD_CACHE and self._policy.names and self._track_missing(r.node, p.name_at(r.body)):
+        except (FileNotFoundError, PermissionError) as e:
+            if r.cache & p.WOULD_CACHE and self._policy.names and self._track_missing(r.node, p.name_at(r.body), e.errno):
                 r.unique |= p.CACHEABLE
             raise
 
-    def _track_missing(self, number: int, name: bytes) -> bool:
-        """Record that ``name`` is missing, and return whether its creation is sure to be noticed."""
+    def _track_missing(self, number: int, name: bytes, error: int | None) -> bool:
+        """Record that ``name`` is missing or its directory may not be searched, and return whether a change is sure to be noticed."""
         directory = self._o.nodes.get(number)
         if not name.isascii() or not self._changes.reports_all(directory.key) or self._o.is_toolbox(number) or self._hides():
             return False
@@ -187,7 +187,7 @@ class HostCacheLayer:
         try:
             os.stat(name, dir_fd=directory.fd, follow_symlinks=False)  # it may have been created before it was recorded
         except OSError as e:
-            return e.errno == errno.ENOENT
+            return e.errno == error and not directory.lent
         return False
 
     def _create(self, inner: Do, r: Request) -> bytes | int | Deferred:
@@ -248,9 +248,25 @@ class HostCacheLayer:
         wanted, _ = p.OPEN_IN.unpack_from(r.body)
         if wanted & p.FMODE_EXEC and self._sharing.is_watched((f := self._o.handles.file(handle)).key) and is_binary(f.fd):
             return reply  # home can deny writes to a program only while it has it open
-        if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE and self._track_open(r.node, wanted):
-            r.unique |= p.CACHEABLE
+        if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE:
+            r.unique |= p.CACHEABLE * self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened)
         return reply
+
+    def open_ahead(self, r: Request) -> bytes | None:
+        """Let the host repeat an OPEN that the guest has not made yet, if its pages of the file are still valid.  Else return None."""
+        node, (flags, _) = self._o.nodes.own(r.node), p.OPEN_IN.unpack_from(r.body)
+        if flags & ~_PLAIN or node.handles or node.version is None or not node.has_version(node.version):
+            return None
+        if not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
+            return None
+        fd = self._sharing.open(node.key, self._o.nodes.path(node.id), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            if not self._track_open(node.id, flags, node.version):
+                return None
+        finally:
+            self._sharing.close(fd, duplicated=False)
+        r.unique |= p.CACHEABLE
+        return p.OPEN_OUT.pack(0, _REPEATABLE, 0)
 
     def _contents(self, f: OpenFile) -> bytes:
         """Return all of a small file for the relay to answer the READs that will follow; nothing if they must come here."""
@@ -262,13 +278,13 @@ class HostCacheLayer:
         except OSError:
             return b""  # the READ gets the error
 
-    def _track_open(self, number: int, flags: int) -> bool:
-        """Record an open that has just succeeded, and return whether the next use of the file at home is sure to be noticed."""
+    def _track_open(self, number: int, flags: int, opened: Version | None) -> bool:
+        """Record an open of version ``opened``, and return whether the next use of the file at home is sure to be noticed."""
         node, last = self._o.nodes.get(number), self._opens.get(number)
         if last is not None and last.revoked_at is not None and time.monotonic() - last.revoked_at < BUSY_S:
             return False
         # Without EXPIRE_ONLY, only the OPEN request detects that the host has used a stale entry.
-        if not self._o.expires_only or not node.has_timestamps or node.opened is None or (opened := settled(node.opened)) is None:
+        if not self._o.expires_only or not node.has_timestamps or opened is None or settled(opened) is None:
             return False
         with self._lock:
             if not self._policy.opens:

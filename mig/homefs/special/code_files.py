@@ -8,10 +8,15 @@ released by the last close of its open file, or by closing a descriptor that was
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from itertools import islice, pairwise
 
 _CODE = re.compile(rb".*\.(h|hh|hpp|tcc|a|o|pyc|mo|so(\.\d+)*)|(ld\.so|gconv-modules)\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)")
 
 
-def is_code(name: bytes) -> bool:
-    """Return whether a regular file called ``name`` is code, or data that the C library loads into every process."""
-    return _CODE.fullmatch(name) is not None
+def is_code(name: bytes, above: Iterable[bytes]) -> bool:
+    """Return whether a regular file called ``name`` is code, or data that the C library loads into every process.
+
+    ``above`` has the names of its directories, the nearest first.  They identify the standard headers of C++, which have no suffix.
+    """
+    return _CODE.fullmatch(name) is not None or (b"." not in name and (b"c++", b"include") in pairwise(islice(above, 4)))

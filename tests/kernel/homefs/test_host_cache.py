@@ -12,17 +12,18 @@ from pathlib import Path
 import pytest
 
 from mig.homefs import protocol as p
+from tests.support.kernel.home_changes import (
+    APPEARS,
+    CHANGES,
+    SLOW_INVALIDATIONS,
+    put,
+)
 from tests.support.kernel.homefs_locks import eventually
 from tests.support.kernel.relayed_host import RelayedGuest
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 
-_SLOW_INVALIDATIONS = """
-from mig.homefs.coherence import contents
-contents.BETWEEN_S = 3600
-"""
-"""A change with which the server reads inotify only for a request or the barrier, so that a missing order is sure to show."""
 _CREATES_DURING_READ = """
 import os
 from mig.homefs.operations import Operations
@@ -49,62 +50,13 @@ class Guest(RelayedGuest):
 
 
 def _guest(scratch: Path, change: str = "", **options: bool) -> AbstractContextManager[Guest]:
-    return Guest.served(scratch, _SLOW_INVALIDATIONS + change, **options)
+    return Guest.served(scratch, SLOW_INVALIDATIONS + change, **options)
 
 
 @pytest.fixture
 def guest(relay_build: str, tmp_path: Path) -> Iterator[Guest]:
     with _guest(tmp_path) as g:
         yield g
-
-
-def put(path: Path, text: str) -> None:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(text)
-    for made in (path, path.parent):
-        os.chown(made, 1000, 1000)
-
-
-def replace_directory(d: Path) -> None:
-    d.rename(d.with_suffix(".old"))
-    put(d / "it.h", "new")
-
-
-def replace_file(d: Path) -> None:
-    put(d / "other", "new")
-    (d / "other").rename(d / "it.h")
-
-
-def write_by_another_name(d: Path) -> None:
-    os.link(d / "it.h", d.parent / f"{d.name}.link")
-    (d.parent / f"{d.name}.link").write_text("new")
-
-
-def write_nonblocking(d: Path) -> None:
-    with open(os.open(d / "it.h", os.O_WRONLY | os.O_NONBLOCK), "w") as f:
-        f.write("new")
-
-
-APPEARS = {
-    "create": (lambda d: put(d / "it.h", "new"), "new"),
-    "rename": (replace_file, "new"),
-    "symlink": (lambda d: (d / "it.h").symlink_to("there"), "old"),
-    "link": (lambda d: os.link(d / "there", d / "it.h"), "old"),
-    "mkdir": (lambda d: (d / "it.h").mkdir(), "EISDIR"),
-    "directory": (replace_directory, "new"),
-    "forbid": (lambda d: d.chmod(0), "EACCES"),
-}
-CHANGES = {
-    "write": (lambda d: put(d / "it.h", "new"), "new"),
-    "nonblocking": (write_nonblocking, "new"),
-    "truncate": (lambda d: os.truncate(d / "it.h", 1), "o"),
-    "link": (write_by_another_name, "new"),
-    "rename": (replace_file, "new"),
-    "remove": (lambda d: (d / "it.h").unlink(), "ENOENT"),
-    "directory": (replace_directory, "new"),
-    "chmod": (lambda d: (d / "it.h").chmod(0), "EACCES"),
-    "forbid": (lambda d: d.chmod(0), "EACCES"),
-}
 
 
 @pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
@@ -314,3 +266,21 @@ def test_a_program_is_opened_without_a_request_until_it_changes(guest: Guest) ->
     put(program, "#!/bin/sh\necho new")
     program.chmod(0o755)
     assert guest.ask("run()") == "new\n"
+
+
+def test_a_forbidden_directory_is_cached_until_it_is_permitted(guest: Guest) -> None:
+    put(guest.here / "d" / "it.h", "old")
+    for permit in (lambda: (guest.here / "d").chmod(0o700), lambda: guest.do("os.chmod('d', 0o700)")):
+        (guest.here / "d").chmod(0)
+        guest.cache("d/it.h", p.LOOKUP)
+        assert guest.ask("read('d/it.h')") == "EACCES"
+        permit()
+        assert guest.ask("read('d/it.h')") == "old"
+
+
+def test_a_standard_header_without_a_suffix_is_code(guest: Guest) -> None:
+    (guest.here / "include/c++").mkdir(parents=True)
+    for name in ("include/vector", "include/c++/12/vector"):
+        put(guest.here / name, "old")
+    guest.cache("include/c++/12/vector", p.OPEN)
+    assert not guest.is_cached("include/vector", p.OPEN)

@@ -16,7 +16,7 @@ RECORD = """
 import os
 from mig.homefs.channel import Channel
 def recorded(self, message, *rest, dispatch=Channel._dispatch, fd=os.open({file!r}, os.O_WRONLY | os.O_APPEND)):
-    if not message[5]:  # else it is one of the relay's own
+    if not message[5] and 0 < int.from_bytes(message[8:16], "little") < protocol.PREFETCH_NUMBER:  # else it is one of the relay's own
         os.write(fd, bytes([message[4] | 0x80 * bool(message[38] & protocol.IS_ANSWERED)]))
     dispatch(self, message, *rest)
 Channel._dispatch = recorded
