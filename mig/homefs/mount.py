@@ -367,6 +367,7 @@ class Mount:
         self._end()
         self.handles.close()
         self.nodes.close()
+        self._changes.files.close_probes()
 
     def _end(self) -> None:
         self._copies.close()

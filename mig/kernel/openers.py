@@ -129,6 +129,13 @@ def drop_lease(fd: int) -> None:
     fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
 
 
+def has_no_writer(fd: int) -> bool:
+    """Return whether nobody has the file of the read-only ``fd`` open for writing.  Raises like :func:`take_lease`."""
+    if taken := take_lease(fd):
+        drop_lease(fd)
+    return taken
+
+
 def is_only_one(fd: int) -> bool:
     """Return whether the writable ``fd`` is the only open description of its file.
 

@@ -136,6 +136,7 @@ class SharingTracker:
             use.mappers.discard(fd)
             if use.users == 1 and use.undisturbed:
                 self._changes.files.report_opens(use.key, f"/proc/self/fd/{fd}", on=True)
+                duplicated = duplicated or self._changes.files.keep_probe(use.key, fd)
             if use.lease == fd:
                 use.lease = -1
                 if use.users > 1:
@@ -241,7 +242,7 @@ class SharingTracker:
         except OSError:
             return  # the guest may write but not read: there is nothing to keep
         try:
-            self._watch(use, probe, maybe_others=lambda: not self._has_no_writer(probe))
+            self._watch(use, probe, maybe_others=lambda: not openers.has_no_writer(probe))
             with self._lock:
                 self._drop_lease(use)  # or we would wait for ourselves
         finally:
@@ -253,12 +254,6 @@ class SharingTracker:
         if use.lease >= 0 and openers.has_lease(use.lease):
             openers.drop_lease(use.lease)
             use.lease = -1
-
-    @staticmethod
-    def _has_no_writer(fd: int) -> bool:
-        if taken := openers.take_lease(fd):
-            openers.drop_lease(fd)
-        return taken
 
     def _watch(self, use: FileState, fd: int, maybe_others: Callable[[], bool]) -> None:
         """Watch opens of the file ``fd`` with fanotify.  ``maybe_others`` then tells whether another process may already have it open."""

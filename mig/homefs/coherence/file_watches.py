@@ -4,19 +4,22 @@ A directory's watch reports only changes through its own names.  A file's watch 
 link, and the last close of a writer, which ends its mappings.  The end of a watch is an event too, and invalidates what it has covered.
 
 Cached opens must also be revoked when a program at home opens the file, because a store into a mapping causes no event.  While the guest
-has the file open, its lease reports writers instead, so that readers at home revoke nothing.
+has the file open, its lease reports writers instead, so that readers at home revoke nothing.  Many jobs read the system's headers
+and modules at once, so those keep a *probe*: a descriptor on which a momentary lease shows that the opener only reads.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
+import os
 import threading
 import time
 from dataclasses import dataclass
 
 from mig.homefs.guest import Key
-from mig.kernel import inotify, syscalls
+from mig.kernel import inotify, openers, syscalls
 
 log = logging.getLogger(__name__)
 
@@ -24,6 +27,8 @@ MAX_PLAIN = 4096
 """Maximum number of watches that cover only attributes.  Beyond it the least recently used end, because all of root's share one limit."""
 MAX_OPENS = 16384
 """Maximum number of watches that cover opens too."""
+MAX_PROBES, MAX_READERS = 512, 32
+"""Maximum number of probes, and of the opens at home that one of them checks."""
 UNUSED_S = 10.0
 """Seconds after which a watch that covers only attributes ends, unless they were sent again."""
 _ONE_LINK = inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
@@ -45,6 +50,8 @@ class FileWatches:
         self._files: dict[int, Key] = {}  # until the end of the watch has been read
         self._plain: dict[Key, _Watch] = {}  # least recently used first
         self._opens: dict[Key, _Watch] = {}
+        self._probes: dict[Key, tuple[int, int]] = {}  # the descriptor, and the opens that it has checked
+        self._max_probes = min(MAX_PROBES, os.sysconf("SC_OPEN_MAX") // 8)
         self._timer: threading.Timer | None = None
         self._lock = threading.Lock()
 
@@ -77,6 +84,34 @@ class FileWatches:
                 self._plain.pop(file, None)
             return file in self._opens
 
+    def keep_probe(self, file: Key, fd: int) -> bool:
+        """Keep a duplicate of the read-only ``fd``, which is being closed, if its file needs a probe.  The caller must drop its lease."""
+        if file not in self._opens or file in self._probes or len(self._probes) >= self._max_probes or os.fstat(fd).st_uid:
+            return False
+        with self._lock, contextlib.suppress(OSError):  # no descriptor is left
+            if file in self._opens and file not in self._probes:
+                self._probes[file] = os.dup(fd), 0
+        return True
+
+    def close_probes(self) -> None:
+        """Close all probes, which would keep their file systems busy."""
+        with self._lock:
+            while self._probes:
+                os.close(self._probes.popitem()[1][0])
+
+    def _close_probe(self, file: Key) -> None:
+        if file in self._probes:
+            os.close(self._probes.pop(file)[0])
+
+    def _has_only_readers(self, file: Key) -> bool:
+        """Return whether nobody has ``file`` open for writing.  A writer that has closed it again has caused another event."""
+        fd, readers = self._probes.get(file, (-1, MAX_READERS))
+        with contextlib.suppress(OSError):
+            if readers < MAX_READERS and openers.has_no_writer(fd):
+                self._probes[file] = fd, readers + 1
+                return True
+        return False
+
     def report_opens(self, file: Key, path: str, *, on: bool) -> None:
         """Stop reporting opens before the guest's first open of ``file``, or start again before its last close."""
         if file in self._opens:
@@ -93,9 +128,12 @@ class FileWatches:
                 self._end(file)
 
     def heard(self, event: inotify.Event) -> Key | None:
-        """Return the file that ``event`` is about, or None if its watch is unknown.  An open ends the watch."""
+        """Return the file of ``event``, or None if its watch is unknown or it is a reader's open.  Other opens end the watch."""
         with self._lock:
-            if (file := self._files.get(event.watch)) is not None and event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED):
+            if (file := self._files.get(event.watch)) is None or (event.mask == inotify.IN_OPEN and self._has_only_readers(file)):
+                return None
+            self._close_probe(file)
+            if event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED):
                 if (watch := self._plain.get(file) or self._opens.get(file)) is not None and watch.number == event.watch:
                     self._end(file, is_gone=bool(event.mask & inotify.IN_IGNORED))
                 if event.mask & inotify.IN_IGNORED:
@@ -128,6 +166,7 @@ class FileWatches:
         return _Watch(number, mask, 0.0)
 
     def _end(self, file: Key, *, is_gone: bool = False) -> None:
+        self._close_probe(file)
         watch = self._plain.pop(file, None) or self._opens.pop(file, None)
         if watch is not None and self._watcher is not None and not is_gone:
             inotify.remove_watch(self._watcher.fd, watch.number)

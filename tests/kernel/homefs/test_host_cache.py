@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -249,6 +250,19 @@ def test_readers_at_home_do_not_revoke_the_opens_of_a_file_that_the_guest_has_op
     with it.open("r+b") as f, mmap.mmap(f.fileno(), 3) as mapping:
         mapping[:] = b"new"
         assert guest.ask("read('d/it.h')") == "new"
+
+
+@pytest.mark.parametrize("stays_open", [True, False])
+def test_only_writers_at_home_revoke_the_opens_of_a_system_header(guest: Guest, stays_open: bool) -> None:
+    (it := guest.here / "it.h").write_text("old")
+    guest.do("os.open('it.h', os.O_PATH)")  # or the kernel may reclaim its inode
+    guest.cache("it.h", p.OPEN)
+    time.sleep(0.1)  # for the RELEASE
+    assert it.read_text() == "old" and guest.is_cached("it.h", p.OPEN)
+    with open(os.open(it, os.O_RDWR | os.O_NONBLOCK), "r+b") as f, mmap.mmap(f.fileno(), 3) as mapping:
+        mapping[:] = b"new"
+        assert not stays_open or guest.ask("read('it.h')") == "new"
+    assert guest.ask("read('it.h')") == "new"
 
 
 def test_a_program_is_opened_without_a_request_until_it_changes(guest: Guest) -> None:
