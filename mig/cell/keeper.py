@@ -43,6 +43,7 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
 from mig.os_errors import failure
+from mig.pids.ranges import PidRange
 from mig.standby import Standby, keeper_key
 from mig.trust import links
 
@@ -100,6 +101,8 @@ class Keeper(RunningKeeper):
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
             case children.Pids() as pid_range:
+                if pid_range.first:
+                    self.tracers.add_own(PidRange(pid_range.first, pid_range.last))
                 self.children.take_range(pid_range)
             case home.Kill():
                 self.over.set()

@@ -25,12 +25,13 @@ _RANGES = 40
 class LockWatch:
     """A watch on the write locks among ``locks``, which descriptor ``fd`` of process ``holder`` has now.
 
-    The locks that this process and ``owners`` take do not count. If the kernel has no tracepoints, the watch only logs a warning.
+    The locks that this process and ``owners`` take do not count. If the kernel has no tracepoints, ``failure`` says so.
     """
 
     def __init__(self, holder: int, fd: int, locks: Iterable[Lock], owners: Collection[int]) -> None:
         self.locks = [lock for lock in locks if lock[0] == F_WRLCK]
         self.path = os.readlink(f"/proc/{holder}/fd/{fd}")
+        self.failure = ""
         self._all: list[Counter] = []
         self._own: list[Counter] = []
         try:
@@ -39,7 +40,8 @@ class LockWatch:
                 self._own.append(Counter(_EVENT, condition, threads=_threads([os.getpid(), *owners])))
                 self._all.append(Counter(_EVENT, condition))
         except OSError as e:
-            log.warning("the handover of the locks on %s cannot be monitored: %s", self.path, e)
+            self.failure = f"its home cannot check that its write lock on {self.path} stays exclusive during a move ({e})"
+            log.warning("%s", self.failure)
 
     def finish(self) -> str:
         """Stop watching. Return a message for the user if another process has got one of the locks, else ""."""

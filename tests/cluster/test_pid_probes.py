@@ -14,6 +14,9 @@ def exists(pid):
     try: return os.kill(pid, 0) is None
     except ProcessLookupError: return False
 """
+SEARCHES = [
+    "pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail", "test -d /proc/$0", "cat /proc/$0/stat",
+]  # fmt: skip
 
 
 def test_a_probe_for_a_process_at_home_is_reported(lab: Any) -> None:
@@ -38,7 +41,7 @@ def test_probes_for_its_own_processes_and_for_dead_ones_are_not(lab: Any) -> Non
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("search", ["pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail"])
+@pytest.mark.parametrize("search", SEARCHES)
 def test_a_search_that_finds_no_process_is_reported(lab: Any, search: str) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
     said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"{search} >/dev/null || echo none", str(at_home)], 1000, check=True)
@@ -47,15 +50,17 @@ def test_a_search_that_finds_no_process_is_reported(lab: Any, search: str) -> No
 
 @pytest.mark.thorough
 def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
-    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", "test -d /.cell && ps -o comm= -q $$; /bin/false; exit 0"], 1000, check=True)
+    script = "test -d /.cell && ps -o comm= -q $$; /bin/false & wait; test ! -d /proc/$! -a -e /proc/$PPID/stat -a -e /proc/1"
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", script], 1000, check=True)
     assert (said.stdout, said.stderr) == ("sh\n", "")
 
 
 @pytest.mark.thorough
-def test_a_pid_file_of_a_process_at_home_is_reported(lab: Any) -> None:
+@pytest.mark.parametrize("rest", ["", "on a node with a long name"])
+def test_a_pid_file_of_a_process_at_home_is_reported(lab: Any, rest: str) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
-    check = "test -d /proc/$(cat /tmp/probed.pid) || echo stale; rm /tmp/probed.pid"
-    said = lab.run("n1", f"echo {at_home} > /tmp/probed.pid; mosrun -N n2 sh -c '{check}'", 1000, check=True)
+    check = "read pid rest < /tmp/probed.pid; test -d /proc/$pid || echo stale; rm /tmp/probed.pid"
+    said = lab.run("n1", f"echo {at_home} {rest} > /tmp/probed.pid; mosrun -N n2 sh -c '{check}'", 1000, check=True)
     assert said.stdout == "stale\n" and f"on n2 it has read the PID file of process {at_home} and cannot see it" in said.stderr
     said = lab.run("n1", f"mosrun -N n2 sh -c 'test -d /.cell && echo $$ > /tmp/probed.pid; {check}'", 1000, check=True)
     assert (said.stdout, said.stderr) == ("", "")

@@ -81,6 +81,7 @@ def test_a_range_is_renewed_and_home_skips_it_with_pid_max_32768(own_lab: Any) -
         later = allocate(idle, 100) + allocate(busy, 100)
         assert not set(later) & set(of_home)
         assert not set(later[:100]) & set(many)
+        assert not busy.ask(f"os.path.exists('/proc/{many[-1]}')") and busy.end() == 0  # its own child: no warning
         assert not lab.events("n1", kind="error")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 from collections.abc import Callable
 from functools import partial
@@ -10,9 +11,45 @@ from pathlib import Path
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
+from mig.pids.proc_filter import foreign_path
+from mig.pids.ranges import PidRange, merge
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
-_Detector = Counter | ListingDetector
+
+
+class _Lookups:
+    """Counts the calls of stat(3) and open(3) for /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`."""
+
+    def __init__(self, cgroup: Path, own: list[PidRange]) -> None:
+        self._cgroup, self._own, self._earlier = str(cgroup), own, 0
+        self._counters = self._open()
+
+    def _open(self) -> list[Counter]:
+        with contextlib.ExitStack() as stack:
+            condition = foreign_path(self._own)
+            made = (Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup) for call in ("newfstatat", "openat"))
+            counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
+            stack.pop_all()
+        return counters
+
+    def add_own(self, pids: PidRange) -> None:
+        self._own = merge([*self._own, pids])
+        if self._counters:
+            with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
+                counters, earlier = self._open(), self.read()
+                self.close()
+                self._counters, self._earlier = counters, earlier
+
+    def read(self) -> int:
+        return self._earlier + sum(counter.read() for counter in self._counters)
+
+    def close(self) -> None:
+        self._earlier = 0
+        while self._counters:
+            self._counters.pop().close()
+
+
+_Detector = Counter | ListingDetector | _Lookups
 
 
 class CallWarnings:
@@ -21,13 +58,27 @@ class CallWarnings:
     def __init__(self, node: str) -> None:
         self._node = node
         self._detectors: list[tuple[_Detector, str]] = []
+        self._lookups: _Lookups | None = None
         self._failure = ""
 
-    def watch_processes(self, cgroup: Path, proc: str) -> None:
-        """Detect searches of ``proc``, the cell's /proc: a listing, or a ps that has looked up a PID in vain."""
+    def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange]) -> None:
+        """Detect searches of ``proc``, the cell's /proc: a listing, or a lookup of a PID outside ``own``.
+
+        Without ``own``, or on an old kernel, only a ps that has looked one up in vain is detected.
+        """
         warning = f"it has searched the processes on {self._node}, where it sees only its own; {_UNMOVED}"
-        self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
+        with contextlib.suppress(OSError):
+            self._lookups = _Lookups(cgroup, own) if own else None
+        if self._lookups is not None:
+            self._detectors.append((self._lookups, warning))
+        else:
+            self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)
+
+    def add_own(self, pids: PidRange) -> None:
+        """Take these PIDs for the guest's own from now on."""
+        if self._lookups is not None:
+            self._lookups.add_own(pids)
 
     def watch_signals(self, cgroup: Path, facts: ProcessFacts) -> None:
         """Detect signals to the guest's parent, and to its process group if that has its leader at home."""

@@ -16,6 +16,7 @@ from mig.kernel.tracepoints import Counter
 from mig.messages.message import Message
 from mig.messages.migration import KeepersRequest
 from mig.network import reuseport
+from mig.pids.ranges import PidRange, singles
 
 
 class Tracers:
@@ -35,7 +36,9 @@ class Tracers:
         """Start them before the guest runs. Blocks while another process closes a tracepoint."""
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
         self.probes = PidProbes(cgroup, init, facts, children, tell)
-        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc")
+        arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
+        own = [*arrived, children.pid_range] if children.pid_range is not None and not request.relatives else []
+        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own)
         if not request.relatives:
             self._calls.watch_signals(cgroup, facts)
         if request.saves:
@@ -44,6 +47,10 @@ class Tracers:
             self._calls.watch_files(cgroup, prepared.device)
             self.watches = WatchMonitor(cgroup, prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files) if facts.shared_files else None
+
+    def add_own(self, pids: PidRange) -> None:
+        """Note a new range from which the guest's children get their PIDs."""
+        self._calls.add_own(pids)
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""

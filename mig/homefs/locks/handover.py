@@ -154,6 +154,8 @@ class GuestLocks:
             self._ours |= self.originals
             self._old = list(_of_processes(pids)) if locked else []
             self._watches = list(_watch_write_locks(pids)) if locked else []
+            if failure := next((watch.failure for _, watch in self._watches if watch.failure), ""):
+                self.warn(f"{failure}; run mosctl doctor there", unreliable=False)
 
     def before_release(self, key: Key, start: int = 0, end: int = LAST) -> None:
         """End the watches on a range that the guest is about to unlock or downgrade.  The caller must hold :attr:`lock`."""

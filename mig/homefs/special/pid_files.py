@@ -18,7 +18,7 @@ from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, Request
 
 _NAME = re.compile(rb"(.*[._-])?(pid|lock|lck)(file)?", re.IGNORECASE)
-_CONTENTS = re.compile(rb" *([1-9]\d{0,6})\n?")
+_CONTENTS = re.compile(rb"\s*([1-9]\d{0,6})(?:[\s:@,].*)?", re.DOTALL)
 _MAX_SIZE = 16
 
 

@@ -17,3 +17,19 @@ print(*warnings.take(), *warnings.take(), sep="\\n")
 def test_forbidden_tracepoints_cause_one_warning():
     (warning,) = subprocess.check_output([sys.executable, "-c", WITHOUT_ACCESS], text=True).splitlines()
     assert warning.startswith("n2 cannot check whether its locks") and "mosctl doctor" in warning
+
+
+HANDOVER_WITHOUT_ACCESS = """
+import ctypes, fcntl, os, tempfile
+from mig.homefs.locks.handover import GuestLocks
+os.setuid(1000)
+ctypes.CDLL(None).prctl(4, 1)  # PR_SET_DUMPABLE, to read our own /proc
+with tempfile.NamedTemporaryFile(dir="/tmp") as file:
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    GuestLocks(lambda text, unreliable: print(text)).from_home([os.getpid()])
+"""
+
+
+def test_so_does_a_handover_of_locks_without_them():
+    (warning,) = subprocess.check_output([sys.executable, "-c", HANDOVER_WITHOUT_ACCESS], text=True).splitlines()
+    assert warning.startswith("its home cannot check that its write lock on /tmp/")

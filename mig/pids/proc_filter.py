@@ -1,0 +1,38 @@
+"""Builds the tracepoint filter for a path below /proc that names a process outside given PID ranges. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from mig.pids.ranges import PidRange, merge
+
+_MAX_PATTERNS = 28
+"""The most patterns that fit into a filter, which has one page."""
+
+
+def patterns(ranges: Iterable[PidRange]) -> list[str]:
+    """Return glob patterns for the decimal PIDs in ``ranges``. If those are too many, the smallest gaps are matched too."""
+    merged = merge(ranges)
+    gaps = sorted(range(1, len(merged)), key=lambda i: merged[i - 1].last - merged[i].first)[:_MAX_PATTERNS]
+    while merged:
+        starts = sorted(gaps)
+        spans = zip([0, *starts], [*starts, len(merged)], strict=True)
+        if len(found := [glob for a, b in spans for glob in _globs(merged[a].first, merged[b - 1].last)]) <= _MAX_PATTERNS:
+            return found
+        gaps.pop()
+    return []
+
+
+def _globs(first: int, last: int) -> Iterator[str]:
+    while first <= last:
+        free = max(n for n in range(len(str(first))) if first % 10**n == 0 and first + 10**n - 1 <= last)
+        head, digit = divmod(first // 10**free, 10)
+        count = min(10 - digit, (last + 1 - first) // 10**free)
+        yield f"{head or ''}[{digit}-{digit + count - 1}]{'[0-9]' * free}"
+        first += count * 10**free
+
+
+def foreign_path(ranges: Iterable[PidRange]) -> str:
+    """Return the filter on the argument ``filename``, which needs Linux 5.17."""
+    own = " || ".join(f'filename.ustring ~ "/proc/{glob}{rest}"' for glob in patterns(ranges) for rest in ("", "/*"))
+    return f'filename.ustring ~ "/proc/[1-9]*" && !({own})'
