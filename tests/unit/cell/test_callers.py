@@ -6,6 +6,7 @@ import os
 
 from mig import eventloop, losses
 from mig.cell.resources import callers
+from mig.cell.resources.tracers import Tracers
 from mig.homefs.callers import LOCKED_DIRECTORY
 from mig.messages.home import Answer, Caller
 
@@ -20,6 +21,6 @@ def test_an_unexpected_error_is_answered_and_reported():
     async def tell(m):
         told.append(m)
 
-    eventloop.run(callers.answer(Guest(), Caller(id=7, what=LOCKED_DIRECTORY, tid=1, ino=1), tell, None, None, None))
+    eventloop.run(callers.answer(Guest(), Caller(id=7, what=LOCKED_DIRECTORY, tid=1, ino=1), tell, Tracers("n2")))
     assert told == [Answer(id=7, on=False)]
     assert [loss for loss in losses.take() if "Too many open files" in loss]
