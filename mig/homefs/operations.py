@@ -408,8 +408,15 @@ class Operations(NameOperations):
 
     # -- locks (SETLK and SETLKW may be answered later, by the channel) ------------------------------------------------------------------
 
-    def getlk(self, r: Request) -> bytes:
-        return self.locks.test(r.node, r.body)
+    def getlk(self, r: Request) -> bytes | Deferred:
+        if not self.locks.is_closing(r.node, r.body):
+            return self.locks.test(r.node, r.body)
+        node, body = r.node, memoryview(bytes(r.body))
+
+        def begin(answer: Callable[[], None]) -> None:
+            threads.start("closing", self.locks.after_closing, node, body, partial(self.in_order, answer))
+
+        return Deferred(begin, partial(self.locks.test, node, body))
 
 
 def _is_generated(node: Node, fd: int, flags: int) -> bool:

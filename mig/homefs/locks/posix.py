@@ -125,10 +125,12 @@ class RecordLocks:
         """Return whether the conflict is transient: it is with files that are being closed (``closing``, by handle) or with the guest's
         frozen original.
         """
+        return self.is_held_by(a, closing) if any(self._others(a)) else self._blocker(a)[1] in self._guest.originals
+
+    def is_held_by(self, a: LockRequest, handles: Callable[[int], bool]) -> bool:
+        """Return whether the request conflicts with locks of the guest, and all of those were taken through such handles."""
         others = list(self._others(a))
-        if others:
-            return all(o.fh != 0 and closing(o.fh) for o in others)
-        return self._blocker(a)[1] in self._guest.originals
+        return bool(others) and all(o.fh != 0 and handles(o.fh) for o in others)
 
     def deadlock(self, a: LockRequest) -> bool:
         """Return whether waiting for this lock would deadlock.  As in the kernel, only locks of processes count, not OFD locks."""

@@ -6,6 +6,7 @@ moves.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import time
@@ -157,6 +158,23 @@ class LockTable:
     def is_interrupted(self, unique: int) -> bool:
         """Return whether an INTERRUPT has arrived for the request ``unique``, which does not wait for a lock."""
         return unique in self._early
+
+    def is_closing(self, node: int, body: memoryview) -> bool:
+        """Return whether the GETLK ``body`` conflicts only with locks of files whose RELEASE may be under way."""
+        with self._guest.lock:
+            a = self._request(node, body)
+            return a.lock[1] != WHOSE and self._records.is_held_by(a, self._may_be_closed)
+
+    def after_closing(self, node: int, body: memoryview, then: Callable[[], None]) -> None:
+        """Call ``then`` when :meth:`is_closing` is false, or after :data:`CLOSING_S`.  Blocks."""
+        until = time.monotonic() + CLOSING_S
+        with contextlib.suppress(OSError):  # the mount has ended
+            while self.is_closing(node, body):
+                if time.monotonic() > until:
+                    self._closing.clear()  # they have other descriptors
+                    break
+                time.sleep(0.002)
+        then()
 
     def test(self, node: int, body: memoryview) -> bytes:
         """Answer GETLK with the conflicting lock.  A PID of home is meaningless on the host and is reported as 0."""

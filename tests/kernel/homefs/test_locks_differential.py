@@ -73,3 +73,25 @@ def test_random_calls(home: Home, host: Host, seed: int) -> None:
     first = next((i for i, (a, b) in enumerate(zip(expected, came, strict=True)) if a != b), None)
     assert first is None, "\n".join([*expected[max(0, first - 40) : first + 1], f"on the host: {came[first]}"])
     assert sum("EAGAIN" in line for line in expected) > 50
+
+
+_LATE_RELEASE = """
+import threading
+from mig.homefs.locks import table
+table.CLOSING_S = 60
+table.LockTable.release = lambda *args, inner=table.LockTable.release: threading.Timer(0.3, inner, args).start()
+"""
+
+
+def test_the_lock_of_a_closed_file_is_not_reported() -> None:
+    """The host's kernel sends the RELEASE in the background, so a later request can overtake it."""
+    late = Home(change=_LATE_RELEASE)
+    try:
+        late.host().run("""
+            fds, lock = [os.open("f", os.O_RDWR | os.O_CREAT) for _ in "ab"], struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0)
+            fcntl.fcntl(fds[0], fcntl.F_OFD_SETLK, lock)
+            os.close(fds[0])
+            assert fcntl.fcntl(fds[1], fcntl.F_GETLK, lock)[0] == fcntl.F_UNLCK
+        """)
+    finally:
+        late.end()
