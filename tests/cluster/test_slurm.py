@@ -71,8 +71,10 @@ def submit_resumable(slurm: Slurm, *options: str) -> int:
 
 
 def wait_for_progress(slurm: Slurm, name: str = "log") -> None:
-    before = len(slurm.text(name))
-    slurm.lab.wait_for(lambda: len(slurm.text(name)) > before + 10, "the job's progress")
+    """Does not open the file: a node cannot see our process, and must take it for a writer, which forbids a rollback after a crash."""
+    slurm.lab.wait_for((file := slurm.shared / name).exists, "the job's start")
+    before = file.stat().st_size
+    slurm.lab.wait_for(lambda: file.stat().st_size > before + 10, "the job's progress")
 
 
 def finish_elsewhere(slurm: Slurm, job: int, first: str) -> None:
@@ -125,7 +127,8 @@ def test_a_job_outlives_a_crash_of_its_node(slurm: Slurm) -> None:
     job = submit_resumable(slurm)
     first = slurm.field(job, "BatchHost")
     slurm.lab.wait_for(lambda: periodic(slurm.shared / f"saved-{job}") > 1, "its second checkpoint in the shared directory")
-    wait_for_progress(slurm)
+    for _ in range(4):  # past a renewal of its lease
+        wait_for_progress(slurm)
     slurm.lab.kill(first)
     slurm.admin(f"scontrol update node={first} State=DOWN Reason=test")  # as Slurm does by itself after SlurmdTimeout
     slurm.wait_for(job, "PENDING")
