@@ -193,7 +193,7 @@ class HostSource(SourceBase):
                 hold = home.Hold(ports=ports, quiet=not self.inet)
                 held = await self.keeper.ask_agent(hold, home.Held)
                 self._refuse_split_databases(held.databases)
-                self._look_up(held.misnamed)
+                await self._look_up(held.misnamed)
                 await self.let_connect(ports)
             case Step.FREEZE:
                 self.keeper.held = True
@@ -393,12 +393,12 @@ class HostSource(SourceBase):
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 
-    def _look_up(self, misnamed: Iterable[str]) -> None:
+    async def _look_up(self, misnamed: Iterable[str]) -> None:
         """Revalidate the dentries of open files that were renamed or replaced at home, before CRIU reads their paths."""
         self.misnamed = set(misnamed)
         for path in self.misnamed:
             with contextlib.suppress(OSError):
-                os.lstat(f"/proc/{self.pid}/root{path}")
+                await asyncio.to_thread(os.lstat, f"/proc/{self.pid}/root{path}")  # a request that waits for us may have its directory
 
     def _expire(self) -> home.Expire:
         """Build the request that makes home invalidate this cell's caches. At home it also hands the guest's named pipes to the agent."""

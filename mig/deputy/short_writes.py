@@ -42,6 +42,8 @@ _GENERATORS = ("/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 COPY_S = 120.0
 """Seconds for the rest of a copy to a regular file, which is at most 2 GiB and waits for no reader."""
 _completing: set[asyncio.Task[None]] = set()
+_BLOCKING_S, _SERVING_S = 0.005, 3.0
+"""The seconds between which a wait for the freezer lets the event loop run."""
 
 
 class CutShort(MoveFailed):
@@ -290,7 +292,7 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     held = _Held(timeout)
     try:
         while True:
-            group.freeze()
+            await _freeze_serving(group)
             waiting = calls((p, t) for p in group.procs() for t in procfs.threads(p))
             has_seized = held.seize(waiting)
             if not held.advance():
@@ -307,6 +309,21 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     if short:
         raise CutShort(short[0], reasons=short[1:], hint="check the program's output before you rely on it")
     return waiting
+
+
+async def _freeze_serving(group: Cgroup) -> None:
+    """Freeze ``group``, and run the event loop if that takes long: a thread may be in a file request that waits for this process."""
+    began = time.monotonic()
+    group.begin_to_freeze()
+    try:
+        while not group.is_frozen() and (waited := time.monotonic() - began) < _SERVING_S:
+            time.sleep(POLL) if waited < _BLOCKING_S else await asyncio.sleep(0.001)
+    except asyncio.CancelledError:
+        with contextlib.suppress(TimeoutError):
+            group.freeze()
+            thaw(group)
+        raise
+    group.freeze()
 
 
 def has_unfinished_copy(group: Cgroup) -> bool:

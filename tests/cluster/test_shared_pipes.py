@@ -127,3 +127,12 @@ def test_a_reader_that_waits_for_a_held_change_gets_it_with_a_warning(lab: Any) 
     job = "{ mosrun -N n2 sh -c 'printf %200000s x & sleep 1; touch a b c; wait'; true; } | { await c; wc -c; }"
     said = lab.run("n1", SETUP + job, 1000, check=True)
     assert (said.stdout, said.stderr.count("its reader was more than 30 s behind")) == ("200000\n", 1)
+
+
+@pytest.mark.thorough
+def test_a_guest_whose_changes_are_held_all_the_time_can_move(lab: Any) -> None:
+    writer = "n=0; until test -e go; do echo $((n++)); : > a; : > file$((n % 5000)); done"
+    moves = "move $! n2; move $! n3; migrate --checkpoint $! >&2 || touch failed; move $! n2; move $! n3"
+    job = f"{{ bash -c '{writer}' & await a; {moves}; touch go; wait; }} | awk '$1 != NR - 1'"
+    said = lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True)
+    assert said.stdout == "" and "interleaved" not in said.stderr

@@ -99,7 +99,7 @@ class SplitSource(HostSource):
                 self.guest.part = self.group
                 self.group.capture(lambda: procfs.tree(self.pid))
             case Step.HOLD:
-                self._look_up((await self.keeper.ask_agent(HoldPart(), home.Held)).misnamed)
+                await self._look_up((await self.keeper.ask_agent(HoldPart(), home.Held)).misnamed)
             case Step.FREEZE:
                 self.keeper.held = True
                 await self._freeze()
