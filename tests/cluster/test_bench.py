@@ -52,6 +52,7 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert result["away"].keys() == away_work.kinds(away_work.SIZES["quick"]).keys() and "guest ÷ ssh" in said
     assert result["away_delayed"].keys() == {*result["away"], away_work.ROUND_TRIP} and "with a round trip of" in said
     assert result["crowd"].keys() == result["away"].keys() and "jobs at once" in said
+    assert len(result["growth"]) == 7 and all(value > 0 for row in result["growth"].values() for (value,) in row.values())
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
     assert len(result["parallel"]["programs"]) == 3 and all(title in said for title in result["parallel"]["programs"])

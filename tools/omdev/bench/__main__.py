@@ -218,7 +218,7 @@ def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     found = []
     parts = {
         "ordinary work at home, as a guest and by ssh": away.kinds, "the same over a delayed link": away.delayed,
-        "the compile farm": away.farm, "several jobs at once": away.crowd,
+        "the compile farm": away.farm, "several jobs at once": away.crowd, "ten times the work": away.growth,
     }  # fmt: skip
     for what, measure in parts.items():
         _say(what)
@@ -328,7 +328,7 @@ def run(quick: bool, out: Path) -> int:
     connections = measure_network(quick, failures)
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
-    work, delayed_work, builds, crowds = measure_away(quick, failures)
+    work, delayed_work, builds, crowds, grown = measure_away(quick, failures)
     speedups = _attempt("parallel programs", parallel.measure, quick, failures)
     served = _attempt("a service address", service.measure, quick, failures)
     costs = _attempt("idle guests", footprint.measure, quick, failures)
@@ -347,6 +347,7 @@ def run(quick: bool, out: Path) -> int:
         "farm": builds,
         "service": served,
         "crowd": crowds,
+        "growth": grown,
         "footprint": [c._asdict() for c in costs or ()],
         "parallel": speedups._asdict() if speedups else None,
     }
@@ -354,7 +355,7 @@ def run(quick: bool, out: Path) -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(result, indent=1) + "\n")
     print(_report(result, samples, times, links, tracked, spreads, home, connections, saved, shaped))
-    print(f"\n{away.report(work, delayed_work, builds, crowds)}")
+    print(f"\n{away.report(work, delayed_work, builds, crowds, grown)}")
     if speedups:
         print(f"\n{parallel.report(speedups)}")
     if served:

@@ -15,7 +15,7 @@ from pathlib import Path
 from omtools.moslab import lab as labs
 
 from omdev.bench import delay, lab, table
-from omdev.bench.away_work import CROWD, CROWDS, DATA, GUEST, HOME, ONE_NODE, PLACES, ROUND_TRIP, SSH, Times
+from omdev.bench.away_work import CROWD, CROWDS, DATA, GROWTH, GUEST, HOME, ONE_NODE, PLACES, ROUND_TRIP, SSH, Times
 
 UID = 1500
 _DELAY_US = 400
@@ -94,6 +94,11 @@ def crowd(quick: bool) -> Times:
     return _measure("crowd", quick, "--set", "auto=mosrun")
 
 
+def growth(quick: bool) -> Times:
+    """Measure the time and memory of ten times the work, on nodes without CPU quotas. Raises :class:`MigError`."""
+    return _measure("growth", quick, "--cpus", str(len(os.sched_getaffinity(0))))
+
+
 def _work_table(work: Times) -> str:
     heading, body = "work", []
     for title, times in work.items():
@@ -105,8 +110,8 @@ def _work_table(work: Times) -> str:
     return table.table([heading, *(f"{place}, ms" for place in PLACES), "guest ÷ home", "guest ÷ ssh"], body)
 
 
-def report(work: Times, delayed_work: Times, builds: Times, crowds: Times) -> str:
-    """Return the results of :func:`kinds`, :func:`delayed`, :func:`farm` and :func:`crowd` as Markdown tables of medians."""
+def report(work: Times, delayed_work: Times, builds: Times, crowds: Times, grown: Times) -> str:
+    """Return the results of :func:`kinds`, :func:`delayed`, :func:`farm`, :func:`crowd` and :func:`growth` as Markdown tables."""
     tables = [_work_table(times) for times in (work, delayed_work) if times]
     for title, times in builds.items():
         seconds = {way: statistics.median(t) for way, t in times.items()}
@@ -118,4 +123,6 @@ def report(work: Times, delayed_work: Times, builds: Times, crowds: Times) -> st
         body.append([title, f"{plain:.2f}", f"{pooled:.2f}", f"{pooled / plain:.2f}"])
     if body:
         tables.append(table.table([f"{CROWD} jobs at once", *(f"{way}, s" for way in CROWDS), "ratio"], body))
+    if grown:
+        tables.append(table.table(["work", *GROWTH], [[title, *(f"{row[key][0]:.1f}" for key in GROWTH)] for title, row in grown.items()]))
     return "\n\n".join(tables)

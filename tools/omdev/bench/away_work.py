@@ -1,7 +1,7 @@
 """The workloads of :mod:`omdev.bench.away`, and the program that times them inside node n1 as an ordinary user.
 
-``python -m omdev.bench.away_work kinds|delayed|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The
-addresses are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
+``python -m omdev.bench.away_work kinds|delayed|farm|crowd|growth full|quick ADDRESS...`` prints, as JSON, seconds by workload and place.
+The addresses are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import shlex
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +31,9 @@ Times = dict[str, dict[str, list[float]]]
 """Seconds by workload and place."""
 ROUND_TRIP = "round trip"
 """The workload and place under which the part ``delayed`` reports the link's own delay."""
+GROWTH = "time, s", "tenfold, s", "helpers, MiB", "tenfold, MiB"
+"""The time of a first guest and the peak memory of its helpers on both nodes, for the usual amount of work and ten times that."""
+_PEAKS = "for pid in $(pgrep -x 'mig-(standby|agent|keeper|fileserver|relay)'); do grep VmHWM /proc/$pid/status; done; true"
 JOBS_PER_NODE = 2
 _SETTLE_S = 0.3  # a guest's helpers clean up after it, and would compete with the next run
 
@@ -43,6 +47,7 @@ class Size(NamedTuple):
     lines: int
     commits: int
     mib: int
+    trees: int = 1
 
 
 SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4)}
@@ -120,7 +125,9 @@ def _prepare_kinds(size: Size) -> None:
     Path("src/main.c").write_text("int main(void) { return 0; }\n")
     Path("src/Makefile").write_text("all: $(patsubst %.c,%.o,$(wildcard *.c))\n\tcc -o prog $^ -lm\n")
     subprocess.run(["tar", "-C", "/usr/include", "-cf", "tree.tar", size.tree], check=True)
-    Path("large").write_bytes(os.urandom(size.mib << 20))
+    for n in range(1, size.trees):
+        subprocess.run(["tar", "-C", "/usr/include", "-rf", "tree.tar", f"--transform=s/[.]h$/{n}.h/", size.tree], check=True)
+    subprocess.run(f"head -c {size.mib}M /dev/urandom > large", shell=True, check=True)
 
 
 def measure_kinds(size: Size, host: str) -> Times:
@@ -167,6 +174,22 @@ def measure_crowd(size: Size) -> Times:
     return found
 
 
+def measure_growth(size: Size, host: str) -> Times:
+    """Measure :data:`GROWTH` for each workload that has a size. ``host`` is the address of n2."""
+    tenfold = size._replace(sources=10 * size.sources, lines=10 * size.lines, commits=10 * size.commits, mib=10 * size.mib, trees=10)
+    found: Times = {title: {} for title in list(kinds(size))[3:]}
+    for amount, (seconds, memory) in ((size, GROWTH[::2]), (tenfold, GROWTH[1::2])):
+        with tempfile.TemporaryDirectory(dir=DATA) as directory, contextlib.chdir(directory):
+            _prepare_kinds(amount)
+            for row, script in zip(found.values(), list(kinds(amount).values())[3:], strict=True):
+                _end_standby()
+                row[seconds] = [_time(["mosrun", "-N", "n2", "bash", "-ec", script])]
+                peaks = b"".join(subprocess.check_output([*shell, _PEAKS]) for shell in (["sh", "-c"], ["ssh", "-n", host]))
+                row[memory] = [sum(map(int, peaks.split()[1::3])) / 1024]
+    _check_started_away()
+    return found
+
+
 def _check_started_away() -> None:
     """Exit if a job started at home because its move failed: its time would pass for a guest's."""
     events = subprocess.run(["mosctl", "events", "--json"], stdout=subprocess.PIPE, text=True, check=True).stdout
@@ -205,6 +228,8 @@ def main() -> None:
     os.chdir(DATA)
     if part == "farm":
         found = measure_farm(SIZES[size], hosts)
+    elif part == "growth":
+        found = measure_growth(SIZES[size], hosts[0])
     elif part == "crowd":
         found = measure_crowd(SIZES[size])
     else:
