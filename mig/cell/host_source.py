@@ -34,7 +34,7 @@ from mig.criu.semaphores import NOT_SAVED
 from mig.deputy import release_locks, restart_syscalls
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
-from mig.inspect import sockets
+from mig.inspect import overlooked, sockets
 from mig.inspect.facts import gather
 from mig.kernel import filelocks, pidfd, procfs
 from mig.memory.modes import LEAVING
@@ -117,7 +117,7 @@ async def look(keeper: Host) -> ProcessFacts:
             semaphores=then.semaphores,
             arrived=keeper.prepared.cell.arrived,
         )
-        if not now.passing:
+        if not now.passing and (now.reasons or not any(_overlooked(keeper, now) for _ in range(3))):
             break
         await asyncio.sleep(random.uniform(0.01, 0.05))
     of_home = {e.id: e for e in then.externals}
@@ -131,6 +131,14 @@ async def look(keeper: Host) -> ProcessFacts:
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
         semaphores=then.semaphores, **keeper.withheld.whole(now),
     )  # fmt: skip
+
+
+def _overlooked(keeper: Host, facts: ProcessFacts, targets: procfs.Targets | None = None) -> bool:
+    """Return whether the guest has a pipe of home's that ``facts`` lack (:mod:`mig.inspect.overlooked`). It may also have closed those."""
+    found, ids = {e.id for e in facts.externals}, keeper.proxies.keys()
+    if not (missing := {key for key, number in ids.items() if key.startswith("pipe:") and number not in found}):
+        return False
+    return bool(missing & overlooked.half_pipes(targets or procfs.targets(keeper.guest.pids()), {e.key for e in facts.externals}))
 
 
 def _renamed_error(names: set[str]) -> Changed:
@@ -198,6 +206,8 @@ class HostSource(SourceBase):
             case Step.FREEZE:
                 self.keeper.held = True
                 await self.freeze()
+                if _overlooked(self.keeper, self.facts, self.targets):
+                    raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
                 self.started = self.prepared.withdraw_start_times(self.targets)
                 if (why := self.unfit()) and not self.store:
                     raise MoveFailed(why, hint="try again")

@@ -30,8 +30,9 @@ class Job:
         return (self.shared / name).read_text() if (self.shared / name).exists() else ""
 
     def wait_for_progress(self) -> None:
-        before = len(self.text("log"))
-        self.lab.wait_for(lambda: len(self.text("log")) > before + 10, "the job's progress")
+        self.lab.wait_for((log := self.shared / "log").exists, "the job's start")
+        before = log.stat().st_size  # a node cannot see our process, and would take an open for a writer's
+        self.lab.wait_for(lambda: log.stat().st_size > before + 10, "the job's progress")
 
     def run(self, node: str, command: str, uid: int = 1000, *, check: bool = False) -> Any:
         return self.lab.run(node, command, uid, cwd=SHARED, check=check)

@@ -26,6 +26,7 @@ from mig.criu.sandbox_images import GIVEN, check_given
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.homefs.client import prefetch
+from mig.inspect import overlooked
 from mig.inspect.facts import gather
 from mig.kernel import cgroup, filelocks, hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
@@ -176,7 +177,7 @@ class HomeSource(SourceBase):
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""
         a = self.home
         for left in reversed(range(_LOOKS)):
-            self.seen = _special(procfs.targets(procfs.tree(a.pid)))
+            self.seen = _special(targets := procfs.targets(procfs.tree(a.pid)))
             is_known = self.held is not None and left == _LOOKS - 1 and not self.facts.reasons  # frozen since the agent inspected it
             facts = self.facts if is_known else gather(a.pid, by_hand=a.by_hand)
             if facts.reasons:
@@ -184,6 +185,8 @@ class HomeSource(SourceBase):
                     await asyncio.sleep(random.uniform(0.01, 0.05))
                     continue
                 raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=facts.reasons)
+            if left > _LOOKS // 2 and overlooked.half_pipes(targets, {e.key for e in facts.externals}):
+                continue
             try:
                 await a.resources.open(facts, a.node.addr)
                 break
@@ -211,13 +214,17 @@ class HomeSource(SourceBase):
         if why := self.unfit():
             raise Changed(why)
         known = {e.key for e in self.facts.externals}
-        if _special(self.targets) - self.seen - known:
+        served = {os.fstat(fd).st_ino for fd in self.home.resources.externals.files().values()}
+        files = overlooked.inherited_files(self.targets, self.facts.ppid, served)
+        if _special(self.targets) - self.seen - known or overlooked.half_pipes(self.targets, known) or files:
             again = gather(self.pid, frozen=True, ignore=[os.getpid()], by_hand=self.home.by_hand)  # we have its shared memory open
             if again.reasons:
                 raise Changed("it changed while the move was prepared", reasons=again.reasons)
             # a new pipe was made by the tree itself; if nobody else has it, its other end was closed: it travels in the images
             if {e.key for e in again.externals if not e.alone} - known:
                 raise Changed("it opened a pipe or terminal shared with others while the move was prepared")
+            if files & {f.ino for f in again.shared_files}:
+                raise Changed("it renumbered the descriptor of a shared file while the move was prepared", hint="try again")
 
     async def _dump(self) -> None:
         files = self.home.resources.externals.files()

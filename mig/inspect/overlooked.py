@@ -1,0 +1,38 @@
+"""Find what the inspection of a running tree may have overlooked.
+
+A scan of /proc/PID/fd misses a descriptor that is renumbered meanwhile, as by each redirection in a shell. CRIU would then restore a pipe
+without its other end, or a file without its shared offset.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Collection
+
+from mig.kernel import procfs
+
+_BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
+
+
+def half_pipes(targets: procfs.Targets, known: Collection[str]) -> set[str]:
+    """Return the pipes in ``targets``, other than ``known``, of which those processes have only one end."""
+    ends: dict[str, int] = {}
+    for pid, its in targets.items():
+        for fd, to in its.items():
+            if to.startswith("pipe:") and to not in known:
+                with contextlib.suppress(OSError):  # it was closed meanwhile
+                    ends[to] = ends.get(to, 0) | os.lstat(f"/proc/{pid}/fd/{fd}").st_mode & _BOTH_ENDS
+    return {pipe for pipe, found in ends.items() if found != _BOTH_ENDS}
+
+
+def inherited_files(targets: procfs.Targets, parent: int, known: Collection[int]) -> set[int]:
+    """Return the inode numbers, other than ``known``, of the files in ``targets`` whose offset may be shared with process ``parent``."""
+    names, found = {to for to in procfs.targets([parent]).get(parent, {}).values() if to.startswith("/")}, set()
+    for pid, its in targets.items():
+        for fd in (fd for fd, to in its.items() if to in names):
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) and not procfs.descriptor(pid, fd).flags & os.O_APPEND:
+                    found.add(st.st_ino)
+    return found.difference(known)
