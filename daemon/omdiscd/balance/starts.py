@@ -1,14 +1,16 @@
 """Placement of new jobs (``mosrun -b``, ``-j``) before their first instruction. Jobs are placed one at a time, so that a burst spreads
 out.
 
-Jobs just started here are counted before load samples show them; for jobs sent elsewhere, capacity is reserved there.
+Jobs placed here count from their start to their exit, although load samples lag; for jobs sent elsewhere, capacity is reserved there.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from dataclasses import replace
+from typing import NamedTuple
 
 from mig import timeouts
 from mig.economy import manager
@@ -16,13 +18,21 @@ from mig.economy.judge import Candidate
 from mig.economy.policies import Situation
 from mig.economy.price import NodeView
 from mig.errors import CannotMove
+from mig.kernel import procfs
 from mig.model import NodeInfo
 from omdiscd.balance.balancer import Balancer
-from omdiscd.moves.reservations import SETTLED, Reservation, reservation
+from omdiscd.load.procscan import runs
+from omdiscd.moves.reservations import SETTLED, reservation
 
 START_MEM = 50 << 20
 """Bytes of memory that a job is assumed to need before it has run."""
 _RETRY_S = 0.1
+
+
+class _LocalJob(NamedTuple):
+    pid: int
+    start: int
+    settled_at: float  # monotonic: from then on the samples show all of its load
 
 
 class Starts:
@@ -30,16 +40,18 @@ class Starts:
 
     def __init__(self, balancer: Balancer) -> None:
         self.balancer, self.targets, self.sampler = balancer, balancer.targets, balancer.sampler
-        self._here: list[Reservation] = []
+        self._here: list[_LocalJob] = []
         self._lock = asyncio.Lock()
 
     def here(self) -> NodeView:
-        """Return this node's load, including jobs that were started too recently to show in a sample."""
-        now = time.monotonic()
-        self._here = [p for p in self._here if p.until > now]
-        k = sum(max(0.0, p.k - self.sampler.table.runnable_of(p.pid)) for p in self._here)
+        """Return this node's load, corrected for the jobs placed here that have started or exited too recently to show in a sample."""
+        now, table = time.monotonic(), self.sampler.table
+        self._here = [j for j in self._here if j.settled_at > now or table.has(j.pid, j.start)]
+        young = [j for j in self._here if j.settled_at > now and runs(j.pid, j.start)]
+        unseen = sum(max(0.0, 1 - table.runnable_of(j.pid)) for j in young)
+        exited = table.runnable_of_exited(j.pid for j in self._here if table.has(j.pid, j.start))
         me = self.sampler.mine()
-        return replace(me, k=max(me.k, self.sampler.runnable) + k)
+        return replace(me, k=max(0.0, max(me.k, self.sampler.runnable) - exited) + unseen)
 
     async def choose(self, pid: int, names: list[str]) -> NodeInfo | None:
         """Choose a node for job ``pid`` and reserve capacity there. Return None for this node.
@@ -61,7 +73,8 @@ class Starts:
         if names and me.name not in names:
             reasons = [r for n in names for r in self.targets.against(self.targets.find(n))]
             raise CannotMove(f"none of {', '.join(names)} takes the job now", reasons=reasons)
-        self._here.append(Reservation(time.monotonic() + SETTLED * self.sampler.config.sample_s, 1.0, START_MEM, True, pid))
+        with contextlib.suppress(ProcessLookupError):
+            self._here.append(_LocalJob(pid, procfs.stat(pid).start, time.monotonic() + SETTLED * self.sampler.config.sample_s))
         return None
 
     async def _try(self, pid: int, names: list[str]) -> tuple[NodeInfo | None, bool]:

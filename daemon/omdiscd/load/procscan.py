@@ -8,8 +8,10 @@ scan a second replaces counting threads in state R ten times a second, at a tent
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from dataclasses import field
 
+from mig.kernel import procfs
 from mig.records import record
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -112,9 +114,18 @@ class ProcessTable:
             p = self.processes.get(p.ppid)
         return out
 
+    def has(self, pid: int, start: int) -> bool:
+        """Return whether the last scan has found the process with this PID and start time."""
+        return (p := self.processes.get(pid)) is not None and p.start == start
+
     def runnable_of(self, pid: int) -> float:
         """Return the mean runnable threads of ``pid`` and its descendants."""
         return sum(self.processes[p].runnable for p in (pid, *self.below(pid)) if p in self.processes)
+
+    def runnable_of_exited(self, pids: Iterable[int]) -> float:
+        """Return the part of the last scan's runnable threads that belongs to the trees of those ``pids`` that have exited since."""
+        exited = [pid for pid in pids if (p := self.processes.get(pid)) is not None and not runs(pid, p.start)]
+        return sum(self.processes[p].runnable for p in {p for pid in exited for p in (pid, *self.below(pid))})
 
     def below(self, pid: int) -> list[int]:
         """Return all descendants of ``pid``, as of the last scan."""
@@ -124,6 +135,15 @@ class ProcessTable:
                 for a in self.ancestors(p):
                     self._below.setdefault(a, []).append(p)
         return self._below.get(pid, [])
+
+
+def runs(pid: int, start: int) -> bool:
+    """Return whether the process with this PID and start time is still running."""
+    try:
+        st = procfs.stat(pid)
+    except ProcessLookupError:
+        return False
+    return st.start == start and st.state not in "ZX"
 
 
 def _read(path: str) -> bytes:

@@ -30,6 +30,7 @@ class Sampler:
         """Returns the PIDs of omdiscd's helpers. Their CPU use is overhead of migration, not load that could be moved."""
         self.guests: Callable[[], set[int]] = set
         """Returns the PIDs of the guests that run here, which count as load although they descend from helpers."""
+        self._sampled_guests: set[int] = set()
         self._use = resources.CpuUse()
         self.info.mem_total, self.info.mem_free, self.info.mem_unused = resources.memory(config.mem_total)
         self.table.look(time.monotonic())
@@ -43,6 +44,7 @@ class Sampler:
     def sample(self) -> None:
         """Measure load and memory once, and update the node's entry."""
         self.table.look(time.monotonic())
+        self._sampled_guests = set(self.guests())
         ours = self._ours()
         load = [p for p in self.table.processes.values() if p.pid not in ours]
         # processes that lived less than an interval are seen only in the CPU time that they used
@@ -59,7 +61,7 @@ class Sampler:
         ours = {os.getpid()}
         for p in self.helpers():
             ours |= {p, *self.table.below(p)}
-        for g in self.guests():
+        for g in self._sampled_guests:
             ours -= {g, *self.table.below(g)}
         return ours
 
@@ -76,5 +78,9 @@ class Sampler:
         return NodeView.of(dataclasses.replace(self.info, load=self.loads.local / self._capacity))
 
     def live(self) -> NodeInfo:
-        """Return this node's entry with the unsmoothed load of the last interval, for a peer that is about to send a guest."""
-        return dataclasses.replace(self.info, load=self.runnable / self._capacity)
+        """Return this node's entry with the unsmoothed load of the last interval, for a peer that is about to send a guest.
+
+        Guests that have exited since do not count, because their successors make reservations. Other processes do: theirs are unknown.
+        """
+        runnable = max(0.0, self.runnable - self.table.runnable_of_exited(self._sampled_guests))
+        return dataclasses.replace(self.info, load=runnable / self._capacity)

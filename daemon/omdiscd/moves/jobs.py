@@ -16,7 +16,7 @@ from typing import Any
 
 from mig import paths, timeouts
 from mig.errors import CannotMove, MigError, OutcomeUnknown
-from mig.kernel import hierarchies, procfs
+from mig.kernel import hierarchies
 from mig.kernel.cgroup import Cgroup
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import record
@@ -24,6 +24,7 @@ from mig.tasks import beat
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
+from omdiscd.load.procscan import runs
 from omdiscd.moves.mover import STARTING, Mover
 
 log = logging.getLogger(__name__)
@@ -234,12 +235,3 @@ async def _expect(reader: asyncio.StreamReader, letter: bytes, timeout: float) -
         raise CannotMove("the job did not call exec in time; it stays at home") from None
     if line[:1] != letter:
         raise CannotMove("the job could not be held at its start; it stays at home", reasons=[line[1:].decode(errors="replace").strip()])
-
-
-def runs(pid: int, start: int) -> bool:
-    """Return whether the process with this PID and start time is still running."""
-    try:
-        st = procfs.stat(pid)
-    except ProcessLookupError:
-        return False
-    return st.start == start and st.state not in "ZX"

@@ -70,16 +70,18 @@ class Reservations:
             if p.until <= now or not (alive(keeper) or keeper in running):
                 del self.arriving[keeper]
 
-    def hidden(self, runnable: Callable[[int], float], *, but: str = "") -> tuple[float, int]:
+    def hidden(self, runnable: Callable[[int], float | None], *, but: str = "") -> tuple[float, int]:
         """Return the threads and bytes that samples do not show yet, without reservation ``but``. ``runnable`` gives a guest's sampled
-        threads.
+        threads, or None if it has exited.
         """
         places = [p for w, p in self.held.items() if w != but]
         k = sum(p.k for p in places)
         mem = sum(p.mem for p in places)
         for p in self.arriving.values():
-            k += max(0.0, p.k - runnable(p.pid)) if p.pid else p.k
-            mem += 0 if p.pid else p.mem
+            if not p.pid:
+                k, mem = k + p.k, mem + p.mem
+            elif (sampled := runnable(p.pid)) is not None:
+                k += max(0.0, p.k - sampled)
         return k, mem
 
     def full(self, *, start: bool, but: str = "") -> str:

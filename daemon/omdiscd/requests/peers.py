@@ -16,6 +16,7 @@ from mig import timeouts, wire
 from mig.config import Config
 from mig.cpu import compatibility
 from mig.errors import BadInput, MigError
+from mig.kernel import procfs
 from mig.messages import nodes
 from mig.messages.message import Message, read
 from mig.messages.migration import Failed, KeepersRequest, Prepare, Refused
@@ -119,8 +120,11 @@ class PeerServer:
         """Return this node's current entry, and the threads and bytes that are in transit or reserved, without reservation ``but``."""
         running = {x.state.helper: x.state.host_pid for x in self.guests.keepers() if x.state and x.state.host_pid}
         self.places.tidy(time.monotonic(), running, self.spawner.is_busy)
-        k, mem = self.places.hidden(self.sampler.table.runnable_of, but=but)
+        k, mem = self.places.hidden(self._sampled_threads, but=but)
         return dataclasses.replace(self.sampler.live(), guests=self.guests.hosted()), k, mem
+
+    def _sampled_threads(self, guest: int) -> float | None:
+        return None if procfs.state(guest) in (None, "Z", "X") else self.sampler.table.runnable_of(guest)
 
     def coming(self) -> bool:
         """Return whether a guest is in transit to this node, or has a keeper that has not reported its state yet."""

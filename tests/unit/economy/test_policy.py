@@ -173,6 +173,7 @@ def test_a_guest_counts_until_samples_have_seen_it() -> None:
     assert places.hidden(unseen) == (2.0, 0), "it runs, no sample has seen it, its memory is seen at once"
     assert places.hidden(lambda pid: 0.7 if pid == 4711 else 0.0) == (pytest.approx(1.3), 0), "one has seen a part of it"
     assert places.hidden(lambda pid: 2.1)[0] == 0.0
+    assert places.hidden(lambda pid: None) == (0.0, 0), "it has exited"
     places.tidy(3.1, {7: 4711}, lambda keeper: True)
     assert places.hidden(unseen) == (0.0, 0), "what samples show now is the truth"
 
