@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import fcntl
 import os
@@ -15,7 +16,7 @@ from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
-from mig.channels.link import Link
+from mig.channels.link import Barrier, Link
 from mig.channels.offload import PipeLink
 from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.records import RunSource
@@ -92,13 +93,18 @@ class CellOutput(CellPipe):
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
         self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
-        self._is_synced, self._is_flushed = True, True
+        self._is_synced, self._is_drained = True, False
+        self._reads = self._reads_written = 0  # so far, and those that are known to be in home's pipe
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
     def share(self) -> None:
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
         self._source.keep_runs()
+
+    def set_barrier(self, barrier: Barrier) -> None:
+        """Make the output pass ``barrier``, except while the relay copies it in bulk."""
+        self._link.barrier = barrier
 
     def start(self) -> None:
         """Start forwarding the guest's output."""
@@ -107,12 +113,14 @@ class CellOutput(CellPipe):
 
     async def drain(self) -> None:
         """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
+        self._is_drained = True
         await self._take_all()
         self._is_synced = True
         await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
         """Resume reading the guest's output after an aborted move."""
+        self._is_drained = False
         if self._source.open:
             self._source.resume()
 
@@ -129,25 +137,30 @@ class CellOutput(CellPipe):
     def watch(self, pipes: select.epoll, on_dirty: Callable[[], None], *, is_dirty: bool) -> None:
         """Add the pipe to ``pipes``, and call ``on_dirty`` before data leaves it. ``is_dirty``: home may have earlier data."""
         self._source.before_read = on_dirty
-        self._is_flushed &= not is_dirty
-        if not self._is_flushed:
+        self._reads += is_dirty
+        if self.is_dirty:
             on_dirty()
         if self._source.open:
             pipes.register(self._source.fd, select.EPOLLIN)
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the guest has written anything that no :meth:`flush` covers."""
-        return not self._is_flushed or (self._source.open and unread(self._source.fd) > 0)
+        """Whether the guest has written anything that no :meth:`flush` has seen into home's pipe."""
+        return self._reads > self._reads_written or (self._source.open and unread(self._source.fd) > 0)
 
     async def flush(self) -> asyncio.Future[None]:
         """Like :meth:`sync`, and return a future for when that output is in home's pipe."""
         await self._take_all()
-        self._is_flushed = True
-        written = asyncio.ensure_future(self._link.request(Kind.SYNC))
+        written = asyncio.ensure_future(self._confirm(self._reads))
         await self._link.request(Kind.STOP)
-        self.resume()
+        if not self._is_drained:
+            self.resume()
         return written
+
+    async def _confirm(self, reads: int) -> None:
+        with contextlib.suppress(ConnectionError):  # the guest's exit reports a lost channel
+            await self._link.request(Kind.SYNC)
+        self._reads_written = reads
 
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
@@ -168,12 +181,14 @@ class CellOutput(CellPipe):
             self._source.take_all(self._capacity)
 
     def _stream(self, data: bytes) -> None:
-        self._is_synced = self._is_flushed = False
+        self._is_synced = False
+        self._reads += 1
         if runs := self._source.runs:
             self._link.send_each(runs)
         else:
             self._link.stream(data)
-        self._link.offload_source(self._source, in_runs=bool(runs))
+        if self._link.barrier is None or len(data) >= select.PIPE_BUF:  # the relay would let tokens pass
+            self._link.offload_source(self._source, in_runs=bool(runs))
 
     def _end(self) -> None:
         self._on_close(Kind.EOF)

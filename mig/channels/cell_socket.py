@@ -6,6 +6,7 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 
+from mig.channels.link import Barrier
 from mig.channels.sockets import SocketEnd, find
 
 _LENGTH = struct.Struct("<I")
@@ -15,8 +16,8 @@ class CellSocket:
     """The keeper's end of one proxied unix socket connection.
 
     ``end`` is the peer of the guest's socket, whose link in /proc/PID/fd is ``key``. ``connection`` leads to the home agent. ``prefix``
-    is the unread input from the previous cell's :meth:`rest`. ``pids`` returns the guest's PIDs on this node. For ``on_closed`` and
-    ``on_lost``, see :class:`SocketEnd`.
+    is the unread input from the previous cell's :meth:`rest`. ``pids`` returns the guest's PIDs on this node. For ``on_closed``,
+    ``on_lost`` and ``barrier``, see :class:`SocketEnd`.
     """
 
     def __init__(
@@ -28,8 +29,9 @@ class CellSocket:
         pids: Callable[[], Iterable[int]],
         on_closed: Callable[[], None],
         on_lost: Callable[[Exception], None],
+        barrier: Barrier | None = None,
     ) -> None:
-        self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost)
+        self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost, barrier=barrier)
         self._connection, self._key, self._pids = connection, key, pids
         self._unread = _unpack(prefix)
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
+from functools import partial
 
 from mig.channels.byte_queue import ByteQueue
 from mig.channels.frames import MAX_PAYLOAD, Decoder, Frame, FrameError, Kind, header, number
@@ -14,6 +15,10 @@ BATCH, BATCH_DELAY = 128 << 10, 0.001
 """Bulk data is sent in batches of this many bytes, or after this many seconds. A batch must fit into the three quarters of a window that
 the receiver grants without delay.
 """
+Barrier = Callable[[], "asyncio.Future[None] | None"]
+"""A function that returns what the data that was just read from the guest must wait for, if anything."""
+_NEWS = frozenset({Kind.DATA, Kind.PART, Kind.EOF, Kind.BROKEN})
+_REPLIES = frozenset({Kind.ACK, Kind.CREDIT})
 
 
 class Link:
@@ -34,6 +39,9 @@ class Link:
         self._batch = ByteQueue()
         self._batch_timer: asyncio.TimerHandle | None = None
         self._burst, self._burst_at = 0, 0.0  # bytes streamed without a pause of BATCH_DELAY, and when the last of them came
+        self.barrier: Barrier | None = None
+        """What data and the end of the stream must pass. Later frames stay behind them, except ACK and CREDIT."""
+        self._held = ByteQueue()
         self._serial = 0
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
@@ -113,8 +121,23 @@ class Link:
             self._on_lost(e)
 
     def _queue(self, kind: Kind, payload: bytes) -> None:
-        self._out.append(header(kind, len(payload)))
-        self._out.append(payload)
+        is_held = bool(self._held.size) and kind not in _REPLIES
+        wait = self.barrier() if self.barrier is not None and not is_held and kind in _NEWS else None
+        queue = self._held if is_held or wait is not None else self._out
+        queue.append(header(kind, len(payload)))
+        queue.append(payload)
+        if wait is not None:
+            wait.add_done_callback(partial(self._release, self._held.size))
+
+    def _release(self, size: int, _: object) -> None:
+        """Send the first ``size`` held bytes. The frames that have come since must pass the barrier anew."""
+        if self.open and self.barrier is not None:
+            self._out.append(self._held.take(size))
+            if self._held.size and (wait := self.barrier()) is not None:
+                wait.add_done_callback(partial(self._release, self._held.size))
+            else:
+                self._out.append(self._held.take(self._held.size))
+            self._send_queued()
 
     def _frame_batch(self) -> None:
         while self._batch.size:

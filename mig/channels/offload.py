@@ -95,7 +95,7 @@ class PipeLink(Link):
         return self._pieces >= BUSY and self._has_relay and self.open and not self._blocked and not self.is_offloaded
 
     def _offload(self, pipe: int, credit: int, *, sends: bool, in_runs: bool) -> bool:
-        if self._is_receiving or self._decoder.has_partial_frame or self._blocked:
+        if self._is_receiving or self._decoder.has_partial_frame or self._blocked or self._held.size:
             return False
         try:
             report, theirs = socket.socketpair()

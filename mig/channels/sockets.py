@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from mig.channels.base import WINDOW, HangupWatch
 from mig.channels.flow_control import Allowance
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
-from mig.channels.link import Link
+from mig.channels.link import Barrier, Link
 from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)
@@ -66,6 +66,7 @@ class SocketEnd:
     * ``on_lost(error)``: the link was lost although the guest did not exit.
     * ``on_refused(why)``: either end closed the connection because of what was sent.
     * ``change``: a filter for each chunk that is written to the socket.
+    * ``barrier``: what each chunk that is read from the socket must pass.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class SocketEnd:
         on_lost: Callable[[Exception], None] = _nothing,
         on_refused: Callable[[str], None] = _nothing,
         change: Callable[[bytes], bytes] = bytes,
+        barrier: Barrier | None = None,
     ) -> None:
         self.end, self.closed = end, False
         self.passed = 0
@@ -86,6 +88,7 @@ class SocketEnd:
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
         self._loop = asyncio.get_running_loop()
         self._link: Link | None = None
+        self._barrier = barrier
         self._allowance = Allowance(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
         self._hangup: HangupWatch | None = None
         self._credit, self._held, self._reading = 0, True, False
@@ -103,6 +106,7 @@ class SocketEnd:
         self._part.clear()
         self._credit = 0
         self._link = Link(sock, self._frame, self._lost)
+        self._link.barrier = self._barrier
         self._link.start()
         self._allowance.open(self.pending)
         if self.closed:

@@ -136,3 +136,78 @@ def test_a_guest_whose_changes_are_held_all_the_time_can_move(lab: Any) -> None:
     job = f"{{ bash -c '{writer}' & await a; {moves}; touch go; wait; }} | awk '$1 != NR - 1'"
     said = lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True)
     assert said.stdout == "" and "interleaved" not in said.stderr
+
+
+BY_TOKEN = """
+import os, socket, subprocess, sys
+way = sys.argv[1]
+GUEST = r'''
+import os, socket, sys
+output, token = map(int, sys.argv[1:3])
+if sys.argv[3] == "socket":
+    (s := socket.socket(socket.AF_UNIX)).connect(f"\\0turns-{os.getppid()}")
+    token = s.detach()
+assert os.path.isdir("/.cell")
+while os.read(0, 1):
+    os.write(output, b"a\\n" * 100000)
+    os.write(token, b"your turn")
+'''
+ours, token = os.pipe()
+server = socket.create_server(f"\\0turns-{os.getpid()}", family=socket.AF_UNIX)
+output, number, ends = {"stderr": (1, 2, {"stderr": token}), "stdout": (2, 1, {"stdout": token, "stderr": 1})}.get(way, (1, token, {}))
+command = ["mosrun", "-N", "n2", "python3", "-S", "-c", GUEST, str(output), str(number), way]
+guest = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[token], bufsize=0, **ends)
+if way != "shared pipe":
+    os.close(token)
+if way == "socket":
+    ours = server.accept()[0].detach()
+for _ in range(8):
+    guest.stdin.write(b".")
+    assert os.read(ours, 99) == b"your turn"
+    os.write(1, b"b\\n")
+guest.stdin.close()
+sys.exit(guest.wait())
+"""
+SLOW_CAT = "import os, time\nwhile data := os.read(0, 16384): os.write(1, data); time.sleep(0.002)"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("way", ["pipe", "shared pipe", "socket", "stderr", "stdout"])
+def test_output_precedes_a_token(lab: Any, way: str) -> None:
+    job = f"python3 -c {shlex.quote(BY_TOKEN)} '{way}' | python3 -c {shlex.quote(SLOW_CAT)} | uniq -c"
+    said = lab.run("n1", f"set -o pipefail; {job}", 1000, check=True)
+    assert (said.stdout.split(), said.stderr) == (["100000", "a", "1", "b"] * 8, "")
+
+
+BY_SIGNAL = """
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+if child := os.fork():
+    with open("child", "w") as f: f.write(str(child))
+open("b" if child else "a", "w").close()
+while not os.path.exists("go"): time.sleep(0.02)
+for turn in range(4):
+    if turn or child: signal.sigwait([signal.SIGUSR1])
+    os.write(1, (b"b\\n" if child else b"a\\n") * 100000)
+    if turn < 3 or not child: os.kill(child or os.getppid(), signal.SIGUSR1)
+if child: os.wait()
+"""
+
+
+@pytest.mark.thorough
+def test_output_precedes_the_signals_between_a_part_and_its_guest(lab: Any) -> None:
+    job = f"mosrun -N n2 python3 -c {shlex.quote(BY_SIGNAL)} | python3 -c {shlex.quote(SLOW_CAT)} | uniq -c & {SPLIT}"
+    said = lab.run("n1", f"{SETUP}{job}; test ! -e failed", 1000, check=True)
+    assert said.stdout.split() == ["100000", "a", "100000", "b"] * 4
+
+
+@pytest.mark.thorough
+def test_the_last_message_on_a_closed_connection_arrives_after_a_stalled_output(lab: Any) -> None:
+    """The reader waits for that message, so the barrier has to give up."""
+    guest = r"import os, socket; os.write(1, bytes(200000)); s = socket.socket(1); s.connect('\0last'); s.send(b'last'); s.close()"
+    reader = r"""import socket, sys
+s = socket.create_server('\0last', family=1); open('a', 'w').close()
+print(s.accept()[0].recv(9), len(sys.stdin.buffer.read()))"""
+    job = f"{{ await a; mosrun -N n2 python3 -c {shlex.quote(guest)}; true; }} | python3 -c {shlex.quote(reader)}"
+    said = lab.run("n1", SETUP + job, 1000, check=True)
+    assert (said.stdout, said.stderr) == ("b'last' 200000\n", "")

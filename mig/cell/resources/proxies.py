@@ -14,6 +14,7 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
@@ -31,6 +32,12 @@ log = logging.getLogger(__name__)
 
 _MAX_CAPACITY = 1 << 20
 """The largest pipe that is created for a guest: the default of fs.pipe-max-size, which does not bind root."""
+_STDERR = 2
+
+
+def _descriptor(e: External) -> int:
+    """Return the lowest number under which the guest had this pipe when it moved."""
+    return min((fd for _, fd in e.holders), default=_STDERR + 1)
 
 
 def _resize(pipe: int, capacity: int) -> None:
@@ -51,7 +58,7 @@ class Proxies:
         self.agent_pid = 0
         """PID of the home agent if it runs on this node, otherwise 0."""
         self.order: OutputOrder | None = None
-        """What orders changes to files after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
+        """What orders changes to files and other channels after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -60,6 +67,7 @@ class Proxies:
         self._keys: dict[int, str] = {}
         self._missing: set[int] = set()
         self._released: list[int] = []
+        self._standard: list[CellOutput] = []  # standard output and error, if they have other writers
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
 
     async def connect(self, dial: Callable[[External], Awaitable[socket.socket]]) -> None:
@@ -155,9 +163,29 @@ class Proxies:
             p.start()
 
     def _order_outputs(self) -> None:
-        for e in self.externals:
-            if e.shared and self.order is not None and isinstance(p := self._live.get(e.id), CellOutput):
+        """Make changes to files wait for all shared outputs, and the other channels for a shared standard output and error.
+
+        The order of writes to two pipes is unknown, so standard output goes first. A full pipe with a higher descriptor holds back no
+        channel, because it is often a queue into which another thread writes.
+        """
+        if self.order is None:
+            return
+        pipes = [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
+        self._standard = [p for e, p in pipes if e.shared and _descriptor(e) <= _STDERR]
+        for e, p in pipes:
+            if e.shared:
                 self.order.add(p)
+            below = min(_descriptor(e), _STDERR + 1) if e.shared else _STDERR + 1
+            if first := [output for other, output in pipes if other.shared and _descriptor(other) < below]:
+                p.set_barrier(partial(self.order.barrier, first, is_strict=_descriptor(e) > _STDERR))
+
+    def barrier(self) -> asyncio.Future[None] | None:
+        """Return what a message or signal that the guest has just sent must wait for, if anything: its shared standard outputs."""
+        return self.order.barrier(self._standard, is_strict=False) if self.order is not None else None
+
+    async def _pass_barriers(self) -> None:
+        if self.order is not None:
+            await self.order.idle()
 
     def _socket(self, number: int, end: socket.socket, connection: socket.socket, prefix: bytes, guest: Guest) -> CellSocket:
         def closed() -> None:  # it is no external any more
@@ -165,7 +193,7 @@ class Proxies:
             self._keys.pop(number, None)
             self.externals[:] = [e for e in self.externals if e.id != number]
 
-        return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, _lost)
+        return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, _lost, self.barrier)
 
     def adopt(self, e: External, end: socket.socket, connection: socket.socket, guest: Guest) -> None:
         """Start proxying a connection that the guest has made on this node. ``end`` is the peer of the guest's socket ``e``.
@@ -199,6 +227,7 @@ class Proxies:
             await p.drain()
             if left := p.rest():
                 rest[i] = left
+        await self._pass_barriers()
         return rest
 
     def resume(self) -> None:
@@ -264,6 +293,7 @@ class Proxies:
                 if isinstance(p, CellOutput):
                     raise
                 log.warning("a channel to the home agent ended before the guest: %s", e)
+        await self._pass_barriers()
 
     def close(self) -> None:
         """Close everything; idempotent."""

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from mig import wire
 from mig.cell.namespaces.cell import Cell
 from mig.cell.namespaces.spec import Placeholders
+from mig.channels.link import Barrier
 from mig.kernel import procfs
 from mig.messages import split
 from mig.messages.cell import Placeholder, Signalled, Spawn
@@ -29,10 +30,15 @@ _IDLE_POLLS, _IDLE_S = 500, 0.002
 
 
 class CellRelatives:
-    """The placeholders of one cell. ``groups`` has each relative's process group by its PID, and is empty unless the guest is a part."""
+    """The placeholders of one cell. ``groups`` has each relative's process group by its PID, and is empty unless the guest is a part.
 
-    def __init__(self, facts: ProcessFacts, groups: Mapping[int, int], tell: Callable[[Message], Awaitable[None]]) -> None:
-        self._facts, self._tell = facts, tell
+    Signals pass ``barrier``, so that they do not overtake the part's output.
+    """
+
+    def __init__(
+        self, facts: ProcessFacts, groups: Mapping[int, int], tell: Callable[[Message], Awaitable[None]], barrier: Barrier = lambda: None
+    ) -> None:
+        self._facts, self._tell, self._barrier = facts, tell, barrier
         self._wanted = {pid: group for pid, group in groups.items() if pid not in facts.tids}
         self._link: socket.socket | None = None
         self._cell: Cell | None = None
@@ -110,7 +116,10 @@ class CellRelatives:
 
     async def _check(self) -> None:
         async with self._checking:
-            for pid, sig in [*self._read_reports(), *self._read_states()]:
+            signals = [*self._read_reports(), *self._read_states()]
+            if signals and (delivered := self._barrier()) is not None:
+                await asyncio.wait([delivered])
+            for pid, sig in signals:
                 if pid != self._spawner:
                     await self._tell(split.RelativeSignal(pid=pid, sig=sig))
                 elif self._facts.pgid not in self._facts.tree:
