@@ -275,6 +275,9 @@ class Agent:
             case home.IpcObjects() as report if is_current:
                 for notice in self._ipc_claims.update(report):
                     self._notify(notice)
+            case home.AbstractNames(names=names):
+                for notice in self.resources.names.update(k.epoch, names):
+                    self._notify(notice)
             case home.Notice() as notice:
                 self._notify(notice)
             case home.Speaks():
@@ -308,12 +311,14 @@ class Agent:
                 self.root_exit.on_survivors(survivors)
             case home.Exit(status=status, positions=positions) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
+                self.resources.names.close()
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
         self.moves.on_arrival(k.epoch, m.proxied)
         self.children.on_running(k.epoch)
+        self.resources.names.update(k.epoch, [])
         self.conflicts.on_arrival(m.answers, m.offers)
         if why := m.no_network and (self.resources.network.why_not or m.no_network):
             self.network.network_failed(f"on {g.row.where} it has the host's network and localhost, not home's: {why}")

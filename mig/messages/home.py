@@ -222,6 +222,14 @@ class IpcObjects(Message, op="ipc objects", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class AbstractNames(Message, op="abstract names", by="the keeper"):
+    """The abstract unix socket names that the guest has bound on its host; sent when the set changes."""
+
+    names: list[tuple[bytes, int]]
+    """Each name, and the type of its socket."""
+
+
+@record(frozen=True, kw_only=True)
 class Notice(Message, op="notice", by="the keeper"):
     """Something that the guest's user must know; it becomes an event of this ``kind``."""
 
@@ -826,6 +834,7 @@ NEWS = (
     Lost,
     Duplicated,
     IpcObjects,
+    AbstractNames,
     Notice,
     Memory,
     Progress,

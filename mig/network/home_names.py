@@ -25,19 +25,23 @@ _POLL_S, _SHARE = 0.2, 0.005
 """Seconds between polls, lengthened to stay within this share of a CPU."""
 _BY_FAMILY = 20
 _ESTABLISHED, _LISTEN = 1, 10
-_SHOW_NAME, _NAME = 1, 0
+_SHOW_NAME, _NAME, _SHUTDOWN, _RCV_SHUTDOWN = 1, 0, 6, 1
 _KERNELS = re.compile(rb"\0[0-9a-f]{5}")
 """The pattern of a name that the kernel has autobound for a client."""
 
 
 def now(own: Callable[[str], Container[int]]) -> Taken:
     """Return the names and ports in use at home, except the guest's ``own`` ports of each protocol."""
-    names = []
-    with contextlib.suppress(FileNotFoundError), contextlib.closing(Netlink(SOCK_DIAG)) as link:  # a kernel without that part of sock_diag
-        names = sorted(_names(link), key=lambda n: (not n[2], n))
     with contextlib.closing(PortUsage()) as census:
         tcp, udp = (_others(census, protocol, own(protocol)) for protocol in ("tcp", "udp"))
-    return Taken(names=names[:MOST], ports=tcp, datagrams=udp)
+    return Taken(names=abstract()[:MOST], ports=tcp, datagrams=udp)
+
+
+def abstract(pid: int = 0) -> list[tuple[bytes, int, bool, int]]:
+    """Return the abstract names in the network namespace of ``pid`` (0: ours), as in :attr:`Taken.names`, those of services first."""
+    with contextlib.suppress(FileNotFoundError), contextlib.closing(Netlink(SOCK_DIAG, pid)) as link:  # no such process, or no unix_diag
+        return sorted(_names(link), key=lambda n: (not n[2], n))
+    return []
 
 
 def _others(census: PortUsage, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
@@ -60,6 +64,7 @@ def _names(link: Netlink) -> Iterator[tuple[bytes, int, bool, int]]:
         kind, state = m[1], m[2]
         if state == _ESTABLISHED and kind != socket.SOCK_DGRAM:  # an accepted connection has its listener's name
             continue
-        name = dict(attributes(m[16:])).get(_NAME, b"")
+        found = dict(attributes(m[16:]))
+        name, receives = found.get(_NAME, b""), not found.get(_SHUTDOWN, b"\0")[0] & _RCV_SHUTDOWN
         if name[:1] == b"\0" and (state == _LISTEN or not _KERNELS.fullmatch(name)):
-            yield name, kind, state == _LISTEN or kind == socket.SOCK_DGRAM, int.from_bytes(m[4:8], "little")
+            yield name, kind, state == _LISTEN or (kind == socket.SOCK_DGRAM and receives), int.from_bytes(m[4:8], "little")

@@ -20,6 +20,7 @@ from mig.agent.resources.fifo_peers import FifoPeers
 from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
+from mig.agent.resources.name_claims import NameClaims
 from mig.errors import CannotMove
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
@@ -48,6 +49,7 @@ class Resources:
         self._databases: list[str] = []  # with connections from a host, as of the last dump
         self.pipes = NamedPipes(self._pipe_opened)
         self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed)
+        self.names = NameClaims()
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
         self.view: View | None = None
@@ -216,7 +218,7 @@ class Resources:
 
     def in_use(self) -> Taken:
         """Return the abstract socket names, ports and IPC objects that programs at home use."""
-        return dataclasses.replace(self.network.in_use(), objects=ipc.objects(), queues=ipc.queues())
+        return dataclasses.replace(self.names.others(self.network.in_use()), objects=ipc.objects(), queues=ipc.queues())
 
     async def locks(self) -> list[HeldLock]:
         """Return the locks that the guest holds on home's files."""
@@ -357,6 +359,7 @@ class Resources:
             self._files = None
         self.pipes.close()
         self._peers.close()
+        self.names.close()
         self.network.close()
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from mig.kernel import netlink
 from mig.messages.migration import Taken
-from mig.network.home_names import MOST, MOST_PORTS
+from mig.network.home_names import MOST, MOST_PORTS, abstract
 
 log = logging.getLogger(__name__)
 
@@ -60,12 +60,19 @@ class Placeholders:
                     self.names[n] = s
                     if n.answers:
                         let_reach(s)
+                    elif n.kind == socket.SOCK_DGRAM:
+                        s.shutdown(socket.SHUT_RD)  # a sender gets EPIPE, as at home
             for kind, address, port in places - self._ports.keys():  # they do not listen, and home sends no datagram to them
                 if s := _bound(socket.AF_INET6 if ":" in address else socket.AF_INET, kind, (address, port)):
                     self._ports[kind, address, port] = s
         self.datagrams.clear()
         self.datagrams.update(os.fstat(s.fileno()).st_ino for place, s in self._ports.items() if place[0] == socket.SOCK_DGRAM)
         return len(self.names) + len(self._ports) == len(names) + len(places)
+
+    def guests_names(self) -> list[tuple[bytes, int]]:
+        """Return the abstract names in the cell that are not placeholders, each with its socket type."""
+        found = {(name, kind) for name, kind, _, _ in abstract(self._pid)} if self._pid else set()
+        return sorted(found - {(n.name, n.kind) for n in self.names})[:MOST]
 
     def close(self) -> None:
         """Close all placeholders. Idempotent."""
