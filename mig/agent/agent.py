@@ -309,9 +309,10 @@ class Agent:
                 g.post(lc.RootExited(k.epoch, status))
             case home.Survivors() as survivors if is_current:
                 self.root_exit.on_survivors(survivors)
-            case home.Exit(status=status, positions=positions) if is_current:
+            case home.Exit(status=status, positions=positions, unaware=unaware) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
                 self.resources.names.close()
+                self.externals.unaware = unaware
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:

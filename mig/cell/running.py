@@ -146,7 +146,7 @@ class RunningKeeper(DestinationKeeper):
             await self.network.drain(is_killed=os.WIFSIGNALED(status))
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
-            await self.tell_agent(home.Exit(status=status, positions=at))
+            await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware()))
             self._has_exited = True
             self.over.set()
         elif not self._without_files:

@@ -8,6 +8,7 @@ import errno
 import fcntl
 import os
 import select
+import signal
 import socket
 from collections.abc import Callable, Iterable
 
@@ -21,6 +22,7 @@ from mig.channels.offload import PipeLink
 from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
+from mig.kernel import procfs
 
 
 def _nothing(*_: object) -> None:
@@ -84,19 +86,45 @@ class CellPipe:
         self._link.close()
 
 
+def _dies_of_sigpipe(pids: Callable[[], Iterable[int]]) -> bool:
+    """Return whether the guest is one process that SIGPIPE kills. One that catches SIGCHLD is a shell, whose children may write."""
+    try:
+        s = procfs.status(found[0]) if len(found := list(pids())) == 1 else None
+    except (ProcessLookupError, FileNotFoundError):  # it has exited, or its cell is gone
+        return False
+    sigpipe, sigchld = 1 << signal.SIGPIPE - 1, 1 << signal.SIGCHLD - 1
+    return s is not None and not (s.sig_blocked | s.sig_ignored | s.sig_caught) & sigpipe and not s.sig_caught & sigchld
+
+
+def _has_writer(fd: int) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLHUP)
+    return not poll.poll(0)
+
+
 class CellOutput(CellPipe):
-    """A pipe that the guest writes; ``fd`` is its reading end."""
+    """A pipe that the guest writes; ``fd`` is its reading end. ``pids`` returns the guest's PIDs on this node."""
 
     _link: PipeLink
 
-    def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
+    def __init__(
+        self, fd: int, sock: socket.socket, pids: Callable[[], Iterable[int]], ends: Callable[[], bool],
+        on_lost: Callable[[Exception], None],
+    ) -> None:  # fmt: skip
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
         self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
         self._is_synced, self._is_drained = True, False
         self._reads = self._reads_written = 0  # so far, and those that are known to be in home's pipe
         self._source.pause()
+        self._source.before_read = self._before_read
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+        self._pids = pids
+        self._on_dirty: Callable[[], None] = _nothing
+        self.dies_of_sigpipe: bool | None = None
+        """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
+        self.may_know_broken = False
+        """Whether the guest still had the pipe open when it lost its reader."""
 
     def share(self) -> None:
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
@@ -136,7 +164,7 @@ class CellOutput(CellPipe):
 
     def watch(self, pipes: select.epoll, on_dirty: Callable[[], None], *, is_dirty: bool) -> None:
         """Add the pipe to ``pipes``, and call ``on_dirty`` before data leaves it. ``is_dirty``: home may have earlier data."""
-        self._source.before_read = on_dirty
+        self._on_dirty = on_dirty
         self._reads += is_dirty
         if self.is_dirty:
             on_dirty()
@@ -180,6 +208,11 @@ class CellOutput(CellPipe):
             self._capacity = fcntl.fcntl(self._source.fd, fcntl.F_GETPIPE_SZ)  # the guest may have changed it
             self._source.take_all(self._capacity)
 
+    def _before_read(self) -> None:
+        self._on_dirty()
+        if self.dies_of_sigpipe is None and unread(self._source.fd):
+            self.dies_of_sigpipe = _dies_of_sigpipe(self._pids)
+
     def _stream(self, data: bytes) -> None:
         self._is_synced = False
         self._reads += 1
@@ -198,6 +231,7 @@ class CellOutput(CellPipe):
             if self._source.open:
                 self._source.allow(frame.number)
         elif frame.kind is Kind.BROKEN:
+            self.may_know_broken |= self._source.open and _has_writer(self._source.fd)
             self._source.close()  # without a reader the guest gets SIGPIPE, as at home
         else:
             raise FrameError(f"{frame.kind.name} from the reader of a pipe")
@@ -397,13 +431,13 @@ def cell_pipe(
     """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
     :meth:`CellPipe.start`.
 
-    ``sock`` is the connection to the home agent. ``prefix`` and ``pids`` (the guest's PIDs on this node) matter only for "r".
+    ``sock`` is the connection to the home agent. ``pids`` returns the guest's PIDs on this node. ``prefix`` matters only for "r".
     For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":
         return CellInput(fd, sock, prefix, shared, pids, ends, on_lost)
-    output = CellOutput(fd, sock, ends, on_lost)
+    output = CellOutput(fd, sock, pids, ends, on_lost)
     if shared:
         output.share()
     return output

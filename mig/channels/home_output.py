@@ -9,7 +9,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 
-from mig.channels.base import OUTPUT_WINDOW, HangupWatch, Sink, reopen
+from mig.channels.base import OUTPUT_WINDOW, HangupWatch, reopen
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_end import HomePipe, placeholder_pipe
@@ -40,7 +40,8 @@ class HomeOutput(HomePipe):
         self._on_differs = on_differs
         self._dedup: OutputDedup | None = None
         self._ended = False  # the guest had closed it, which its reader has seen
-        self._sink: Sink | None = None
+        self._sink: RunSink | None = None
+        self._too_late = 0  # bytes that have arrived after the reader had gone
         self._written, self._progress = 0, asyncio.Event()
         self._syncs: deque[tuple[int, bytes]] = deque()  # unanswered SYNC frames: what must be written first, and the serial
         self._watch: HangupWatch | None = None
@@ -60,6 +61,14 @@ class HomeOutput(HomePipe):
         if self._link is not None and self._link.is_offloaded:
             return False
         return not self._left and (self._sink is None or not self._sink.pending)
+
+    @property
+    def has_overrun(self) -> bool:
+        """Whether the reader has left more of the guest's output than the pipe holds, so that a write would have failed at home."""
+        if (sink := self._sink) is None:
+            return self._too_late > 0
+        dropped = sink.dropped + self._too_late
+        return dropped > 0 and dropped + (0 if self.is_shared else sink.left_in_pipe) > sink.capacity
 
     def share(self) -> None:
         """Prepare for other writers.
@@ -226,6 +235,8 @@ class HomeOutput(HomePipe):
                 self._ended, repeats = False, True  # and nobody is there to read it
         if data and self._sink is not None and not self.closed:
             self._sink.put(data)
+        else:
+            self._too_late += len(data)
         if repeats:
             self._resume_output()
             self._forget_all()

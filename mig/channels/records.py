@@ -76,6 +76,16 @@ class RunSink(Sink):
     def __init__(self, fd: int, on_written: Callable[[int], None], on_broken: Callable[[], None]) -> None:
         super().__init__(fd, on_written, on_broken)
         self._sizes: deque[int] = deque()
+        self.left_in_pipe = self.dropped = 0
+        """The bytes that were in the pipe and in the buffer when the sink was closed."""
+        self.capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+
+    def close(self) -> None:
+        """Close the descriptor and drop the buffer; idempotent."""
+        if self.open:
+            self.left_in_pipe, self.dropped = unread(self.fd), self.pending
+            self.capacity = fcntl.fcntl(self.fd, fcntl.F_GETPIPE_SZ)
+        super().close()
 
     def put(self, data: bytes) -> None:
         """Write a run, or its end if a restarted guest has repeated the rest."""

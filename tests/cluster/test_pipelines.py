@@ -176,3 +176,16 @@ def test_sendfile_from_a_file_of_home_into_a_pipe(lab: Any) -> None:
     send = "import os\nfile = os.open('/tmp/sent', os.O_RDONLY)\nwhile os.sendfile(1, file, None, 1 << 20): pass"
     script = f'head -c 32M /dev/urandom > /tmp/sent; mosrun -N n2 {PYTHON} -S -c "$0" | cmp - /tmp/sent; echo status $?; rm /tmp/sent'
     assert finished(lab, lab.spawn("n1", ["bash", "-c", script, send], uid=1000)) == "status 0\n"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("action", "size", "status", "is_warned"), [("DFL", 300_000, 141, False), ("DFL", 60_000, 0, False), ("IGN", 300_000, 0, True)]
+)
+def test_a_guest_that_has_run_ahead_of_an_exiting_reader(lab: Any, action: str, size: int, status: int, is_warned: bool) -> None:
+    """At home it would still be in its write when the reader exits, if that exceeds the pipe."""
+    writer = f"import os; from signal import *; signal(SIGPIPE, SIG_{action}); os.write(1, bytes({size})); os.close(1)"
+    writer += "; os.mkdir('/tmp/d/written')"
+    reader = "until test -e /tmp/d/written; do sleep 0.05; done"
+    said = lab.run("n1", f'mosrun -N n2 python3 -S -c "{writer}" | {{ {reader}; }}; echo ${{PIPESTATUS[0]}}', 1000, check=True)
+    assert (said.stdout, bool(said.stderr), "would have failed" in said.stderr) == (f"{status}\n", is_warned, is_warned)

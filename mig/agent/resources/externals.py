@@ -63,6 +63,8 @@ class Externals:
         self._left_at: dict[int, int] = {}
         self._passed: dict[int, dict[int, int]] = {}  # bytes transferred, by mark and service connection
         self.semaphores = HomeSemaphores(self)
+        self.unaware: dict[int, bool] = {}
+        """See :attr:`mig.messages.home.Exit.unaware`."""
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -261,6 +263,16 @@ class Externals:
     async def received(self) -> None:
         """Wait like :meth:`finished`, but not for pipes that are full. The keeper has delivered their data before it reported the exit."""
         await asyncio.gather(*(end.finished() for end in list(self._ends.values()) if not isinstance(end, HomePipe)))
+
+    def missed_sigpipe(self, warn: Callable[[str], None]) -> bool:
+        """Return whether SIGPIPE would have killed the guest at home, where it has finished only because its output was buffered.
+
+        Call ``warn`` instead if it would have survived that signal. Valid after :meth:`finished`.
+        """
+        missed = [dies for i, dies in self.unaware.items() if isinstance(end := self._ends.get(i), HomeOutput) and end.has_overrun]
+        if missed and not any(missed):
+            warn("the reader of its pipe has exited without the rest of its output; at home a write would have failed (EPIPE)")
+        return any(missed)
 
     def record_offsets(self) -> None:
         """Record the offsets of the shared open files, while the guest is frozen for its first move."""

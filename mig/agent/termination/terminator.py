@@ -57,7 +57,8 @@ class Terminator:
             self._children.check_pids()
         for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
-        reported = self._report.status(status)
+        is_cut_off = not status and externals.missed_sigpipe(lambda text: self._report.warn(text, unreliable=False))
+        reported = int(signal.SIGPIPE) if is_cut_off else self._report.status(status)
         with g.reporting_errors():
             await self._supervisor.release_locks(status)
         with g.reporting_errors():

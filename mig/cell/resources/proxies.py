@@ -58,7 +58,7 @@ class Proxies:
         self.agent_pid = 0
         """PID of the home agent if it runs on this node, otherwise 0."""
         self.order: OutputOrder | None = None
-        """What orders changes to files and other channels after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
+        """What orders all else after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -261,6 +261,11 @@ class Proxies:
     async def flush_outputs(self) -> None:
         """Wait until the agent has all that the running guest has written to its pipes. Raises ``ConnectionError``."""
         await asyncio.gather(*(p.sync() for p in self._live.values() if isinstance(p, CellOutput) and not p.is_synced))
+
+    def unaware(self) -> dict[int, bool]:
+        """Return :attr:`mig.messages.home.Exit.unaware` for the guest, which has exited."""
+        outputs = {i: p for i, p in self._live.items() if isinstance(p, CellOutput)}
+        return {i: bool(p.dies_of_sigpipe) for i, p in outputs.items() if p.dies_of_sigpipe or not p.may_know_broken}
 
     def report_closes(self) -> None:
         """Report the pipes that were closed while the guest's root exited."""
