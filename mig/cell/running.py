@@ -143,7 +143,7 @@ class RunningKeeper(DestinationKeeper):
                 await self.tracers.watches.finish()
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
-            await self.network.drain(is_killed=os.WIFSIGNALED(status))
+            await self.network.drain(self.proxies.order, is_killed=os.WIFSIGNALED(status))
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
             await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware()))

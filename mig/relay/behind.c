@@ -215,6 +215,11 @@ static const struct delegation *find(uint64_t node, uint64_t handle)
 	return d->handle == handle && d->node == node && is_valid(d) ? d : NULL;
 }
 
+int behind_delegates(uint64_t node, uint64_t handle)
+{
+	return find(node, handle) != NULL;
+}
+
 /* Answer a SETATTR of a new file's times or permissions, which cannot fail for its owner, and queue it. */
 static int defer_attributes(struct conn *c, const struct fuse_in_header *in, const struct fuse_setattr_in *set, const unsigned char *message)
 {

@@ -1,8 +1,9 @@
-/* output_order: the host's relay holds a guest's change to a file until its earlier output is in the pipes that have other writers.
+/* output_order: the host's relay holds a guest's change to a file, or its packets, until its earlier output is in the pipes that have other writers.
  *
  * See mig/cell/resources/output_order.py. One poll(2) tells whether output may be in flight. If so, the request is set aside, as if it had
  * not been read yet, until the keeper echoes a u64 ticket. Other requests pass. One ticket is outstanding at a time. Ticket 0 from the
- * keeper is a heartbeat; to the keeper it says that requests were released without its answer.
+ * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
+ * writes and packets, which are seldom a signal.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -16,6 +17,9 @@
 enum { PIPES, DIRTY, POLLED };
 enum { SILENT_MS = 10000 }; /* the keeper itself may be waiting for an inode that a held request has locked */
 enum { LOCKED_NODES = 4096 };
+enum { TOKEN = 4096 }; /* a write of this size is data */
+enum { NO_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
+#define BRIEF (1ULL << 63)
 
 struct held {
 	struct held *next;
@@ -30,6 +34,7 @@ static uint32_t keeper_pid;
 static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}};
 static struct held *first;
 static uint64_t wanted, asked, answered;
+static uint64_t strict; /* the last ticket that is not BRIEF */
 static long heard_at;
 static unsigned char was_locked[LOCKED_NODES]; /* by node; a collision only holds a close in vain */
 
@@ -38,7 +43,8 @@ static void ask(void)
 	if (asked != answered || wanted <= asked)
 		return;
 	asked++, heard_at = now_ms();
-	send(keeper, &asked, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
+	uint64_t ticket = asked | (asked == strict ? 0 : BRIEF);
+	send(keeper, &ticket, sizeof ticket, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
 }
 
 static void disconnect(void)
@@ -67,55 +73,68 @@ void output_order_receive(void)
 	heard_at = now_ms();
 	if (n != sizeof ticket) {
 		disconnect();
-	} else if (ticket == asked) {
-		answered = ticket;
+	} else if ((ticket & ~BRIEF) == asked) {
+		answered = asked;
 		ask();
 	}
 }
 
-/* Return whether another process may take the request for its turn: it changes a name or attributes, or may release a lock. */
-static int is_signal(const struct fuse_in_header *in, const unsigned char *body, size_t size)
+/* Return whether another process may take the request for its turn: it changes a name or attributes, may release a lock, or is a short
+ * write that waits for home anyway, as it does if others write the file too. */
+static int classify(const struct fuse_in_header *in, const unsigned char *body, size_t size)
 {
 	union {
 		struct fuse_open_in open;
 		struct fuse_lk_in lock;
+		struct fuse_write_in write;
 	} b = {0};
 	memcpy(&b, body, size < sizeof b ? size : sizeof b);
 	switch (in->opcode) {
 	case FUSE_CREATE: case FUSE_MKNOD: case FUSE_MKDIR: case FUSE_SYMLINK: case FUSE_LINK: case FUSE_UNLINK: case FUSE_RMDIR:
 	case FUSE_RENAME: case FUSE_RENAME2: case FUSE_SETATTR: case FUSE_SETXATTR: case FUSE_REMOVEXATTR:
-		return 1;
+		return SIGNAL;
 	case FUSE_OPEN:
-		return !!(b.open.flags & (O_ACCMODE | O_TRUNC));
+		return b.open.flags & (O_ACCMODE | O_TRUNC) ? SIGNAL : NO_SIGNAL;
 	case FUSE_SETLK: case FUSE_SETLKW:
 		was_locked[in->nodeid % LOCKED_NODES] = 1;
-		return b.lock.lk.type != F_WRLCK;
+		return b.lock.lk.type != F_WRLCK ? SIGNAL : NO_SIGNAL;
 	case FUSE_FLUSH:
-		return was_locked[in->nodeid % LOCKED_NODES];
+		return was_locked[in->nodeid % LOCKED_NODES] ? SIGNAL : NO_SIGNAL;
+	case FUSE_WRITE:
+		if (b.write.size < TOKEN && !(b.write.write_flags & FUSE_WRITE_CACHE) && !behind_delegates(in->nodeid, b.write.fh))
+			return POSSIBLE_SIGNAL;
 	}
-	return 0;
+	return NO_SIGNAL;
 }
 
-static int must_wait(const unsigned char *message, size_t n)
+/* Return how strictly the request or the packets must wait; NO_SIGNAL: not at all. */
+static int must_wait(const struct conn *c, const unsigned char *message, size_t n)
 {
 	struct fuse_in_header in;
+	if (c->fuse == TUN)
+		return keeper >= 0 && tunnel_has_data(message, n) && poll(polled, POLLED, 0) ? POSSIBLE_SIGNAL : NO_SIGNAL;
 	if (n < sizeof in)
-		return 0;
+		return NO_SIGNAL;
 	memcpy(&in, message, sizeof in);
 	if (in.opcode == FUSE_INTERRUPT) /* it must not overtake its request */
-		return first != NULL;
+		return first ? POSSIBLE_SIGNAL : NO_SIGNAL;
 	int is_guest = in.uid || (keeper_pid && in.pid != keeper_pid);
-	return is_signal(&in, message + sizeof in, n - sizeof in) && keeper >= 0 && is_guest && poll(polled, POLLED, 0);
+	int kind = classify(&in, message + sizeof in, n - sizeof in);
+	return kind && keeper >= 0 && is_guest && poll(polled, POLLED, 0) ? kind : NO_SIGNAL;
 }
 
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 {
-	if (!must_wait(message, n))
+	int kind = must_wait(c, message, n);
+	if (!kind)
 		return 0;
 	struct held *h = malloc(sizeof *h + n), **last = &first;
 	if (!h)
 		abort(); /* the request would overtake the output */
 	wanted = asked + (keeper >= 0);
+	if (kind == SIGNAL)
+		strict = wanted;
+	c->is_held = c->fuse == TUN;
 	*h = (struct held){NULL, c, wanted, n};
 	memcpy(h->message, message, n);
 	while (*last)
@@ -139,8 +158,9 @@ size_t output_order_take(struct conn *c, unsigned char *message)
 	memcpy(message, h->message, n);
 	first = h->next;
 	free(h);
+	c->is_held = 0;
 	for (c = all; c; c = c->next) /* one may have yielded to this request, or have the next */
-		c->again |= c->fuse == FUSE;
+		c->again |= c->fuse == FUSE || c->fuse == TUN;
 	return n;
 }
 
@@ -158,7 +178,8 @@ void output_order_drop(const struct conn *c)
 void output_order_check(void)
 {
 	if (asked != answered && now_ms() - heard_at >= SILENT_MS) {
+		if (strict > answered)
+			send(keeper, &(uint64_t){0}, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL);
 		answered = asked = wanted;
-		send(keeper, &(uint64_t){0}, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL);
 	}
 }

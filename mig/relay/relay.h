@@ -42,6 +42,7 @@ struct conn {
 		uint16_t queue;
 	} forwarded[2];
 	int alone;                /* TUN: packets come one at a time */
+	int is_held;              /* TUN: packets wait for the guest's output (output_order.c) */
 	SSL *ssl;
 	struct buffer out;        /* records that the kernel has not taken yet */
 	int handshake_done;               /* the handshake has finished, successfully or not */
@@ -124,6 +125,7 @@ void behind_start(void);                   /* enable write-behind for the owner'
 void behind_notify(int fd);                /* close fd when all writes so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
 int behind_has(const struct conn *c);      /* whether it belongs to the mount that writes behind */
+int behind_delegates(uint64_t node, uint64_t handle); /* whether writes to it may be answered without home */
 int behind_is_changing(void);              /* whether home may be executing a request of that mount that changes something */
 int behind_is_idle(const struct conn *c);  /* whether it belongs to the mount, and no request of that waits for home */
 int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */
@@ -212,6 +214,7 @@ int tls_close(struct conn *c);     /* send close_notify; returns as tls_flush */
 /* tunnel.c */
 enum { FUSE = 1, TUN, QUEUE };
 ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room);
+int tunnel_has_data(const unsigned char *packets, size_t n); /* whether these packets from a TUN device are more than TCP's ACKs */
 int tunnel_answer(struct conn *c);
 void tunnel_close(struct conn *c); /* close the outgoing sockets; call before closing the queue */
 void tunnel_report(struct conn *c, uint32_t least); /* have the owner drop the forwarded packets, if there are at least that many */

@@ -94,10 +94,12 @@ static int read_plain(struct conn *c)
 	size_t held = own ? 0 : output_order_take(c, to);
 	if (!own && !held && c->fuse == FUSE && output_order_next() && behind_excludes(output_order_next()))
 		return 0; /* more promises would keep that connection waiting */
+	if (!held && c->is_held)
+		return 0; /* packets stay in order */
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;
-	if (n > 0 && c->fuse == FUSE && !own && !held && output_order_hold(c, to, n))
+	if (n > 0 && (c->fuse == FUSE || c->fuse == TUN) && !own && !held && output_order_hold(c, to, n))
 		return 1;
 	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = prefetch_request(c, to, n))))
 		return 1;

@@ -30,7 +30,7 @@
 enum { VNET = 10, PACKET = 65535 + 40 + VNET, MESSAGE = (PACKET + 512 + 7) & ~7, BATCH = 12, SEGMENTS = 64, HEADS = 128 };
 enum { QUEUED = 65520 }; /* bytes of a packet that a queue is sure to give whole: it cuts at 65531 */
 enum { LARGE = 2, LOOPBACK = 1 }; /* index of the socket for large segments; ifindex of the loopback interface */
-enum { FIN = 0x01, PSH = 0x08, CWR = 0x80 };
+enum { FIN = 0x01, SYN = 0x02, PSH = 0x08, CWR = 0x80 };
 
 /* The parsed headers of a packet. */
 struct heads {
@@ -123,6 +123,15 @@ static ssize_t read_tun(struct conn *c, unsigned char *to, size_t room)
 		}
 	}
 	return n;
+}
+
+int tunnel_has_data(const unsigned char *p, size_t n)
+{
+	struct heads h;
+	for (; n > VNET && look(p + VNET, n - VNET, &h); p += VNET + h.size, n -= VNET + h.size)
+		if (h.data != h.size || p[VNET + h.l4 + 13] & (FIN | SYN))
+			return 1;
+	return 0;
 }
 
 /* -- the queue at home -------------------------------------------------------------------------------------------------------- */

@@ -139,31 +139,38 @@ def test_a_guest_whose_changes_are_held_all_the_time_can_move(lab: Any) -> None:
 
 
 BY_TOKEN = """
-import os, socket, subprocess, sys
+import os, socket, subprocess, sys, time
 way = sys.argv[1]
 GUEST = r'''
 import os, socket, sys
 output, token = map(int, sys.argv[1:3])
-if sys.argv[3] == "socket":
+if sys.argv[3] == "unix":
     (s := socket.socket(socket.AF_UNIX)).connect(f"\\0turns-{os.getppid()}")
     token = s.detach()
+elif sys.argv[3] == "tcp":
+    token = socket.create_connection(("127.0.0.1", int(sys.argv[4]))).detach()
+elif sys.argv[3] == "file":
+    token = os.open("turn", os.O_WRONLY)
 assert os.path.isdir("/.cell")
 while os.read(0, 1):
     os.write(output, b"a\\n" * 100000)
     os.write(token, b"your turn")
 '''
 ours, token = os.pipe()
-server = socket.create_server(f"\\0turns-{os.getpid()}", family=socket.AF_UNIX)
+servers = {"unix": socket.create_server(f"\\0turns-{os.getpid()}", family=socket.AF_UNIX), "tcp": socket.create_server(("127.0.0.1", 0))}
+if way == "file":
+    ours = os.open("turn", os.O_RDWR | os.O_CREAT)
 output, number, ends = {"stderr": (1, 2, {"stderr": token}), "stdout": (2, 1, {"stdout": token, "stderr": 1})}.get(way, (1, token, {}))
-command = ["mosrun", "-N", "n2", "python3", "-S", "-c", GUEST, str(output), str(number), way]
+command = ["mosrun", "-N", "n2", "python3", "-S", "-c", GUEST, str(output), str(number), way, str(servers["tcp"].getsockname()[1])]
 guest = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[token], bufsize=0, **ends)
 if way != "shared pipe":
     os.close(token)
-if way == "socket":
-    ours = server.accept()[0].detach()
+if way in servers:
+    ours = servers[way].accept()[0].detach()
 for _ in range(8):
     guest.stdin.write(b".")
-    assert os.read(ours, 99) == b"your turn"
+    while not os.read(ours, 99) and guest.poll() is None:
+        time.sleep(0.001)
     os.write(1, b"b\\n")
 guest.stdin.close()
 sys.exit(guest.wait())
@@ -172,10 +179,10 @@ SLOW_CAT = "import os, time\nwhile data := os.read(0, 16384): os.write(1, data);
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("way", ["pipe", "shared pipe", "socket", "stderr", "stdout"])
+@pytest.mark.parametrize("way", ["pipe", "shared pipe", "unix", "tcp", "file", "stderr", "stdout"])
 def test_output_precedes_a_token(lab: Any, way: str) -> None:
     job = f"python3 -c {shlex.quote(BY_TOKEN)} '{way}' | python3 -c {shlex.quote(SLOW_CAT)} | uniq -c"
-    said = lab.run("n1", f"set -o pipefail; {job}", 1000, check=True)
+    said = lab.run("n1", SETUP + job, 1000, check=True)
     assert (said.stdout.split(), said.stderr) == (["100000", "a", "1", "b"] * 8, "")
 
 
@@ -202,12 +209,13 @@ def test_output_precedes_the_signals_between_a_part_and_its_guest(lab: Any) -> N
 
 
 @pytest.mark.thorough
-def test_the_last_message_on_a_closed_connection_arrives_after_a_stalled_output(lab: Any) -> None:
-    """The reader waits for that message, so the barrier has to give up."""
-    guest = r"import os, socket; os.write(1, bytes(200000)); s = socket.socket(1); s.connect('\0last'); s.send(b'last'); s.close()"
-    reader = r"""import socket, sys
-s = socket.create_server('\0last', family=1); open('a', 'w').close()
-print(s.accept()[0].recv(9), len(sys.stdin.buffer.read()))"""
+@pytest.mark.parametrize(("kind", "address"), [("AF_UNIX", r"'\0last'"), ("AF_INET, SOCK_DGRAM", "('127.0.0.1', 7471)")])
+def test_the_last_message_arrives_although_output_is_stalled(lab: Any, kind: str, address: str) -> None:
+    """The reader waits for that message, so the barrier has to give up, and the exit has to wait for it."""
+    start = f"import os, sys; from socket import *; s = socket({kind})"
+    guest = f"{start}; os.write(1, bytes(200000)); s.connect({address}); s.send(b'last'); s.close()"
+    reader = f"""{start}; s.bind({address}); s.type == SOCK_DGRAM or s.listen(); os.mkdir('a')
+print((s if s.type == SOCK_DGRAM else s.accept()[0]).recv(9), len(sys.stdin.buffer.read()))"""
     job = f"{{ await a; mosrun -N n2 python3 -c {shlex.quote(guest)}; true; }} | python3 -c {shlex.quote(reader)}"
     said = lab.run("n1", SETUP + job, 1000, check=True)
     assert (said.stdout, said.stderr) == ("b'last' 200000\n", "")

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mig import losses, timeouts
+from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
@@ -32,7 +33,7 @@ _RETRY_S = 1.0
 _STALLED_S = 60.0
 """Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
 _BRIEF_S = 1.0
-"""Seconds for which an exit waits for queued packets, for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
+"""Seconds for which an exit waits for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
 _IN_FLIGHT_S = 0.02
 """Seconds for the last packets to reach home, which they do on another connection than the exit."""
 
@@ -186,11 +187,16 @@ class CellNetwork:
             await asyncio.sleep(0.5)
             busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
 
-    async def drain(self, *, is_killed: bool) -> None:
-        """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost."""
+    async def drain(self, order: OutputOrder | None, *, is_killed: bool) -> None:
+        """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost.
+
+        ``order`` may be holding packets back.
+        """
         if not self.is_homes or not (self.used or readable(self._device, seconds=0)):
             return
         self._is_impatient = is_killed
+        if order is not None:
+            await order.release()
         await self.join()
         before, progress_at = None, time.monotonic()
         while True:
@@ -199,7 +205,10 @@ class CellNetwork:
                 before, progress_at = left, time.monotonic()
             unsent = [f"{size} bytes that it had sent to {c.remote[0]} port {c.remote[1]}" for c, size in left.items() if size]
             waited = time.monotonic() - progress_at
-            if waited > (_STALLED_S * timeouts.factor() if unsent and not self._is_impatient else _BRIEF_S):
+            is_pending = bool(unsent) or (is_queued and self._joined)
+            if waited > (_STALLED_S * timeouts.factor() if is_pending and not self._is_impatient else _BRIEF_S):
+                if is_queued and not (unsent or is_killed):
+                    unsent = ["the last packets that it had sent"]
                 losses.report(*(f"{what} were not delivered when it exited" for what in unsent[:3]))
                 return
             self.stall_reason = f"it has exited, and its peer has not received {unsent[0]}; SIGTERM ends the wait" if unsent else ""

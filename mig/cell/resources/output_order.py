@@ -2,7 +2,8 @@
 
 Parallel jobs take turns to print by a file lock, a lock directory or a flag file. Their output is buffered on its way home, and would be
 overtaken by that of the next job. The relay (``mig/relay/output_order.c``) therefore holds such a change, and sends a ticket that is echoed
-here when the output is in home's pipes. Jobs also take turns by a token, which waits at a barrier in its own channel.
+here when the output is in home's pipes. Jobs also take turns by a token, which waits at a barrier in its own channel,
+or in the relay if it is a packet or a write to a file.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import math
 import os
 import select
 import socket
+import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -27,7 +29,7 @@ STALLED_S = 30.0
 BRIEF_S = 5.0
 """The same for what is seldom a token, such as a message on standard error. It gives no warning, which any idle pager would cause."""
 _HEARTBEAT_S = 0.5
-_NO_TICKET = bytes(8)
+_NO_TICKET, _BRIEF = bytes(8), 1 << 63
 
 
 class OutputOrder:
@@ -42,6 +44,8 @@ class OutputOrder:
         """The warnings that the user has yet to get."""
         self._has_warned = False
         self._outputs: list[CellOutput] = []
+        self.standard: list[CellOutput] = []
+        """Standard output and error, if they are among the outputs. What is seldom a token waits only for these."""
         self._tasks = Tasks()
         self._barriers: set[asyncio.Future[None]] = set()
         self._deliveries: dict[CellOutput, asyncio.Future[None]] = {}
@@ -75,6 +79,13 @@ class OutputOrder:
         while self._barriers:
             await asyncio.wait(self._barriers)
 
+    async def release(self) -> None:
+        """Let the exited guest's last packets follow its output, and make the relay hold nothing from then on."""
+        if (barrier := self.barrier(self.standard, is_strict=False)) is not None:
+            await asyncio.wait([barrier])
+        with contextlib.suppress(OSError):  # the relay has died
+            self._relay.shutdown(socket.SHUT_RDWR)
+
     async def _serve(self) -> None:
         loop = asyncio.get_running_loop()
         with self._relay, contextlib.suppress(ConnectionError):  # the relay has died, and the mount with it
@@ -82,7 +93,10 @@ class OutputOrder:
                 if ticket == _NO_TICKET:
                     self._warn("its host did not send it in time")
                     continue
-                if (barrier := self.barrier(self._outputs, is_strict=True)) is not None:
+                is_strict = not int.from_bytes(ticket, sys.byteorder) & _BRIEF
+                for output in self._outputs:
+                    self._start_flush(output)  # also those that are not awaited, or every packet would need a ticket
+                if (barrier := self.barrier(self._outputs if is_strict else self.standard, is_strict=is_strict)) is not None:
                     while (await asyncio.wait([barrier], timeout=_HEARTBEAT_S))[1]:
                         await loop.sock_sendall(self._relay, _NO_TICKET)
                 if not any(output.is_dirty for output in self._outputs):
@@ -96,13 +110,16 @@ class OutputOrder:
         async def deliver(output: CellOutput) -> None:
             why = await self._wait(output, limit_s)  # for an earlier delivery, which may lack the latest output
             if not why and output.is_dirty:
-                if output not in self._deliveries:
-                    self._deliveries[output] = self._tasks.spawn(self._flush(output))
+                self._start_flush(output)
                 why = await self._wait(output, limit_s)
             if why and is_strict:
                 self._warn(why)
 
         await all_of(*map(deliver, outputs))
+
+    def _start_flush(self, output: CellOutput) -> None:
+        if output.is_dirty and output not in self._deliveries:
+            self._deliveries[output] = self._tasks.spawn(self._flush(output))
 
     async def _flush(self, output: CellOutput) -> None:
         try:

@@ -67,7 +67,6 @@ class Proxies:
         self._keys: dict[int, str] = {}
         self._missing: set[int] = set()
         self._released: list[int] = []
-        self._standard: list[CellOutput] = []  # standard output and error, if they have other writers
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
 
     async def connect(self, dial: Callable[[External], Awaitable[socket.socket]]) -> None:
@@ -171,7 +170,7 @@ class Proxies:
         if self.order is None:
             return
         pipes = [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
-        self._standard = [p for e, p in pipes if e.shared and _descriptor(e) <= _STDERR]
+        self.order.standard = [p for e, p in pipes if e.shared and _descriptor(e) <= _STDERR]
         for e, p in pipes:
             if e.shared:
                 self.order.add(p)
@@ -181,7 +180,7 @@ class Proxies:
 
     def barrier(self) -> asyncio.Future[None] | None:
         """Return what a message or signal that the guest has just sent must wait for, if anything: its shared standard outputs."""
-        return self.order.barrier(self._standard, is_strict=False) if self.order is not None else None
+        return self.order.barrier(self.order.standard, is_strict=False) if self.order is not None else None
 
     async def _pass_barriers(self) -> None:
         if self.order is not None:
