@@ -312,7 +312,7 @@ class Agent:
             case home.Exit(status=status, positions=positions, unaware=unaware) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
                 self.resources.names.close()
-                self.externals.unaware = unaware
+                self.externals.unaware = unaware or {}
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:

@@ -171,7 +171,7 @@ class Exit(Message, op="exit", by="the keeper"):
     """The wait(2) status."""
     positions: dict[int, int] = field(default_factory=dict)
     """The final offsets of the files that the guest shared with processes at home, by file index."""
-    unaware: dict[int, bool] = field(default_factory=dict)
+    unaware: dict[int, bool] | None = None
     """The output pipes, by external ID, in which no write has failed for lack of a reader; for each, whether that would have killed it."""
 
 
