@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import fcntl
 import os
 import select
+import signal
 import socket
 from collections.abc import Callable, Iterable
 
@@ -15,11 +17,12 @@ from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
-from mig.channels.link import Link
+from mig.channels.link import Barrier, Link
 from mig.channels.offload import PipeLink
 from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
+from mig.kernel import procfs
 
 
 def _nothing(*_: object) -> None:
@@ -83,22 +86,53 @@ class CellPipe:
         self._link.close()
 
 
+def _dies_of_sigpipe(pids: Callable[[], Iterable[int]]) -> bool:
+    """Return whether the guest is one process that SIGPIPE kills. One that catches SIGCHLD is a shell, whose children may write."""
+    try:
+        s = procfs.status(found[0]) if len(found := list(pids())) == 1 else None
+    except (ProcessLookupError, FileNotFoundError):  # it has exited, or its cell is gone
+        return False
+    sigpipe, sigchld = 1 << signal.SIGPIPE - 1, 1 << signal.SIGCHLD - 1
+    return s is not None and not (s.sig_blocked | s.sig_ignored | s.sig_caught) & sigpipe and not s.sig_caught & sigchld
+
+
+def _has_writer(fd: int) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLHUP)
+    return not poll.poll(0)
+
+
 class CellOutput(CellPipe):
-    """A pipe that the guest writes; ``fd`` is its reading end."""
+    """A pipe that the guest writes; ``fd`` is its reading end. ``pids`` returns the guest's PIDs on this node."""
 
     _link: PipeLink
 
-    def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
+    def __init__(
+        self, fd: int, sock: socket.socket, pids: Callable[[], Iterable[int]], ends: Callable[[], bool],
+        on_lost: Callable[[Exception], None],
+    ) -> None:  # fmt: skip
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
         self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
-        self._is_synced, self._is_flushed = True, True
+        self._is_synced, self._is_drained = True, False
+        self._reads = self._reads_written = 0  # so far, and those that are known to be in home's pipe
         self._source.pause()
+        self._source.before_read = self._before_read
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+        self._pids = pids
+        self._on_dirty: Callable[[], None] = _nothing
+        self.dies_of_sigpipe: bool | None = None
+        """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
+        self.may_know_broken = False
+        """Whether the guest still had the pipe open when it lost its reader."""
 
     def share(self) -> None:
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
         self._source.keep_runs()
+
+    def set_barrier(self, barrier: Barrier) -> None:
+        """Make the output pass ``barrier``, except while the relay copies it in bulk."""
+        self._link.barrier = barrier
 
     def start(self) -> None:
         """Start forwarding the guest's output."""
@@ -107,12 +141,14 @@ class CellOutput(CellPipe):
 
     async def drain(self) -> None:
         """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
+        self._is_drained = True
         await self._take_all()
         self._is_synced = True
         await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
         """Resume reading the guest's output after an aborted move."""
+        self._is_drained = False
         if self._source.open:
             self._source.resume()
 
@@ -128,26 +164,31 @@ class CellOutput(CellPipe):
 
     def watch(self, pipes: select.epoll, on_dirty: Callable[[], None], *, is_dirty: bool) -> None:
         """Add the pipe to ``pipes``, and call ``on_dirty`` before data leaves it. ``is_dirty``: home may have earlier data."""
-        self._source.before_read = on_dirty
-        self._is_flushed &= not is_dirty
-        if not self._is_flushed:
+        self._on_dirty = on_dirty
+        self._reads += is_dirty
+        if self.is_dirty:
             on_dirty()
         if self._source.open:
             pipes.register(self._source.fd, select.EPOLLIN)
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the guest has written anything that no :meth:`flush` covers."""
-        return not self._is_flushed or (self._source.open and unread(self._source.fd) > 0)
+        """Whether the guest has written anything that no :meth:`flush` has seen into home's pipe."""
+        return self._reads > self._reads_written or (self._source.open and unread(self._source.fd) > 0)
 
     async def flush(self) -> asyncio.Future[None]:
         """Like :meth:`sync`, and return a future for when that output is in home's pipe."""
         await self._take_all()
-        self._is_flushed = True
-        written = asyncio.ensure_future(self._link.request(Kind.SYNC))
+        written = asyncio.ensure_future(self._confirm(self._reads))
         await self._link.request(Kind.STOP)
-        self.resume()
+        if not self._is_drained:
+            self.resume()
         return written
+
+    async def _confirm(self, reads: int) -> None:
+        with contextlib.suppress(ConnectionError):  # the guest's exit reports a lost channel
+            await self._link.request(Kind.SYNC)
+        self._reads_written = reads
 
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
@@ -167,13 +208,20 @@ class CellOutput(CellPipe):
             self._capacity = fcntl.fcntl(self._source.fd, fcntl.F_GETPIPE_SZ)  # the guest may have changed it
             self._source.take_all(self._capacity)
 
+    def _before_read(self) -> None:
+        self._on_dirty()
+        if self.dies_of_sigpipe is None and unread(self._source.fd):
+            self.dies_of_sigpipe = _dies_of_sigpipe(self._pids)
+
     def _stream(self, data: bytes) -> None:
-        self._is_synced = self._is_flushed = False
+        self._is_synced = False
+        self._reads += 1
         if runs := self._source.runs:
             self._link.send_each(runs)
         else:
             self._link.stream(data)
-        self._link.offload_source(self._source, in_runs=bool(runs))
+        if self._link.barrier is None or len(data) >= select.PIPE_BUF:  # the relay would let tokens pass
+            self._link.offload_source(self._source, in_runs=bool(runs))
 
     def _end(self) -> None:
         self._on_close(Kind.EOF)
@@ -183,6 +231,7 @@ class CellOutput(CellPipe):
             if self._source.open:
                 self._source.allow(frame.number)
         elif frame.kind is Kind.BROKEN:
+            self.may_know_broken |= self._source.open and _has_writer(self._source.fd)
             self._source.close()  # without a reader the guest gets SIGPIPE, as at home
         else:
             raise FrameError(f"{frame.kind.name} from the reader of a pipe")
@@ -382,13 +431,13 @@ def cell_pipe(
     """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
     :meth:`CellPipe.start`.
 
-    ``sock`` is the connection to the home agent. ``prefix`` and ``pids`` (the guest's PIDs on this node) matter only for "r".
+    ``sock`` is the connection to the home agent. ``pids`` returns the guest's PIDs on this node. ``prefix`` matters only for "r".
     For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":
         return CellInput(fd, sock, prefix, shared, pids, ends, on_lost)
-    output = CellOutput(fd, sock, ends, on_lost)
+    output = CellOutput(fd, sock, pids, ends, on_lost)
     if shared:
         output.share()
     return output

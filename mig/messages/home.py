@@ -171,6 +171,8 @@ class Exit(Message, op="exit", by="the keeper"):
     """The wait(2) status."""
     positions: dict[int, int] = field(default_factory=dict)
     """The final offsets of the files that the guest shared with processes at home, by file index."""
+    unaware: dict[int, bool] | None = None
+    """The output pipes, by external ID, in which no write has failed for lack of a reader; for each, whether that would have killed it."""
 
 
 @record(frozen=True, kw_only=True)
@@ -219,6 +221,14 @@ class IpcObjects(Message, op="ipc objects", by="the keeper"):
     objects: list[str]
     final: bool = False
     """Whether the guest has exited, so that these are destroyed with its cell."""
+
+
+@record(frozen=True, kw_only=True)
+class AbstractNames(Message, op="abstract names", by="the keeper"):
+    """The abstract unix socket names that the guest has bound on its host; sent when the set changes."""
+
+    names: list[tuple[bytes, int]]
+    """Each name, and the type of its socket."""
 
 
 @record(frozen=True, kw_only=True)
@@ -826,6 +836,7 @@ NEWS = (
     Lost,
     Duplicated,
     IpcObjects,
+    AbstractNames,
     Notice,
     Memory,
     Progress,

@@ -4,30 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from mig import losses, timeouts
+from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
+from mig.messages.home import AbstractNames
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, oversized, sockets, used_ports
 from mig.network.cell_rules import CellRules
-from mig.tasks import all_of, lasting
+from mig.tasks import all_of, beat, lasting
 from mig.trust import links
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-"""Seconds between checks for a bound socket while the guest has not sent a packet yet."""
+"""Seconds between checks for a bound socket."""
+_SHARE = 0.005
+"""The most of a CPU that the checks for abstract names may use."""
 _RETRY_S = 1.0
 _STALLED_S = 60.0
 """Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
 _BRIEF_S = 1.0
-"""Seconds for which an exit waits for queued packets, for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
+"""Seconds for which an exit waits for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
 _IN_FLIGHT_S = 0.02
 """Seconds for the last packets to reach home, which they do on another connection than the exit."""
 
@@ -47,6 +53,7 @@ class CellNetwork:
         self._tunnel = 0
         self._inside: CellRules | None = None
         self._ports: CellPorts | None = None
+        self._tell: Tell | None = None
         self._joined = False
         self._joining = asyncio.Lock()
         self.stall_reason = ""
@@ -80,17 +87,29 @@ class CellNetwork:
 
     def begin(self, tell: Tell) -> None:
         """Start tracking the ports of the running guest. ``tell`` sends a message to home."""
+        self._tell = tell
         if self._lent is not None:
             self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, tell)
 
     async def watch(self) -> None:
-        """Join home when the guest uses its network, and keep home informed of its ports."""
-        if self._ports is None or self._lent is None:
+        """Join home when the guest uses its network, and keep home informed of its ports and abstract socket names."""
+        if self._ports is None or self._lent is None or self._tell is None:
             return
         if not self._lent.pool:  # a home of version 0.1 has fixed ports
             await self._first_use()
             return
-        await all_of(lasting(self._ports.report), self._supply(self._ports))
+        await all_of(lasting(self._ports.report), self._supply(self._ports), lasting(partial(self._report_names, self._tell)))
+
+    async def _report_names(self, tell: Tell) -> None:
+        reported: list[tuple[bytes, int]] = []
+        while True:
+            began = time.thread_time()
+            names = self.placeholders.guests_names()
+            spent_s = time.thread_time() - began
+            if names != reported:
+                await tell(AbstractNames(names=names))
+                reported = names
+            await beat(_POLL_S * math.ceil(max(spent_s / _SHARE / _POLL_S, 1)))
 
     async def _supply(self, ports: CellPorts) -> None:
         await self._first_use()
@@ -168,11 +187,16 @@ class CellNetwork:
             await asyncio.sleep(0.5)
             busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
 
-    async def drain(self, *, is_killed: bool) -> None:
-        """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost."""
+    async def drain(self, order: OutputOrder | None, *, is_killed: bool) -> None:
+        """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost.
+
+        ``order`` may be holding packets back.
+        """
         if not self.is_homes or not (self.used or readable(self._device, seconds=0)):
             return
         self._is_impatient = is_killed
+        if order is not None:
+            await order.release()
         await self.join()
         before, progress_at = None, time.monotonic()
         while True:
@@ -181,7 +205,10 @@ class CellNetwork:
                 before, progress_at = left, time.monotonic()
             unsent = [f"{size} bytes that it had sent to {c.remote[0]} port {c.remote[1]}" for c, size in left.items() if size]
             waited = time.monotonic() - progress_at
-            if waited > (_STALLED_S * timeouts.factor() if unsent and not self._is_impatient else _BRIEF_S):
+            is_pending = bool(unsent) or (is_queued and self._joined)
+            if waited > (_STALLED_S * timeouts.factor() if is_pending and not self._is_impatient else _BRIEF_S):
+                if is_queued and not (unsent or is_killed):
+                    unsent = ["the last packets that it had sent"]
                 losses.report(*(f"{what} were not delivered when it exited" for what in unsent[:3]))
                 return
             self.stall_reason = f"it has exited, and its peer has not received {unsent[0]}; SIGTERM ends the wait" if unsent else ""
