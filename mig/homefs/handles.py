@@ -32,6 +32,7 @@ class OpenFile:
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
     split: tuple[int, int] | None = None  # where an append that the host may have split ended, there and at home
     inherited: int = -1  # a descriptor, not ours to close, of the description that the guest shares with processes at home
+    is_lent: bool = False  # parts of the guest have the description of ``fd`` too, so it cannot stand for one process
     no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 
     def duplicate(self) -> int:

@@ -10,6 +10,9 @@ import fcntl
 import os
 from struct import Struct
 
+from mig.homefs.locks.ranges import WHOSE
+from mig.kernel import syscalls as sc
+
 IN = Struct("=QIIQII")  # fuse_ioctl_in: fh, flags, cmd, arg, in_size, out_size; then the arguments
 OUT = Struct("=iIII")  # fuse_ioctl_out: result, flags, in_iovs, out_iovs; then the results
 ARGUMENTS = Struct("=QQ")
@@ -43,15 +46,23 @@ def hello(mountpoint: str, device: int, previous: int, *, restored: bool = False
 def bind(fd: int, index: int) -> None:
     """Bind the open file ``fd`` to the shared description ``index``.  Raises ``FileNotFoundError`` if they are different files."""
     _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
+    _name_lock_owner(fd)
 
 
 def share(fd: int, index: int) -> None:
     """Make the open file ``fd`` of a frozen guest the new shared description ``index``, and bind it.
 
-    It gets O_DIRECT, because the page cache would cut a write at page boundaries, and another's could come between the pieces.
+    Unless it appends, it gets O_DIRECT: the page cache would cut a write at page boundaries, and another's could come between the pieces.
     """
-    fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_DIRECT)
+    if not (flags := fcntl.fcntl(fd, fcntl.F_GETFL)) & os.O_APPEND:
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT)
     _call(fd, SHARE, index, os.lseek(fd, 0, os.SEEK_CUR))
+    _name_lock_owner(fd)
+
+
+def _name_lock_owner(fd: int) -> None:
+    """Show home the lock owner of the open file ``fd``. Nothing else tells its OFD locks from the record locks of a process."""
+    sc.ofd_lock(fd, sc.F_OFD_GETLK, sc.F_WRLCK, WHOSE, 1)
 
 
 def settle(fd: int) -> tuple[int, bool, bool]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import field
 from enum import Enum, auto
 
-from mig.inspect.outside_holders import offset_matters
+from mig.inspect.outside_holders import has_shared_state
 from mig.inspect.snapshot import Member, OpenFile
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 from mig.records import record
@@ -70,7 +70,7 @@ def plan(scene: Scene, planned: Collection[str] = ()) -> Cut:
         for f in m.files:
             if f.target.startswith("pipe:"):
                 found += _pipe(scene, cut, f, planned)
-            elif offset_matters(f) and f.nlink and ((m.pid, f.fd) in scene.same or (m.pid, f.fd) in scene.bound):
+            elif has_shared_state(f) and f.nlink and ((m.pid, f.fd) in scene.same or (m.pid, f.fd) in scene.bound):
                 found += _shared_file(scene, cut, m, f)
             else:
                 found += _other(scene, m, f)
@@ -120,7 +120,8 @@ def _pipe(scene: Scene, cut: Cut, f: OpenFile, planned: Collection[str]) -> Iter
 
 
 def _shared_file(scene: Scene, cut: Cut, m: Member, f: OpenFile) -> Iterator[str]:
-    if (m.pid, f.fd) in scene.bound or (f.flags & os.O_ACCMODE == os.O_WRONLY and not f.target.startswith(("/proc/", "/sys/"))):
+    is_output = f.flags & os.O_ACCMODE == os.O_WRONLY or f.flags & os.O_APPEND
+    if (m.pid, f.fd) in scene.bound or (is_output and not f.target.startswith(("/proc/", "/sys/"))):
         cut.files.append((m.pid, f.fd))
     else:
         yield f"reads {f.target} (descriptor {f.fd}) at a file position that it shares with the rest of the guest"

@@ -19,7 +19,7 @@ from mig.inspect import device_users, own_sockets, process, rights, sandbox, san
 from mig.inspect.against.pipes import is_two_way, pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
-from mig.inspect.outside_holders import OutsideHolders, offset_matters
+from mig.inspect.outside_holders import OutsideHolders, has_shared_state
 from mig.inspect.reasons import cannot_move, sentences
 from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
 from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
@@ -338,5 +338,5 @@ def _shared_files(scene: TreeSnapshot, outside: Collection[tuple[int, int]]) -> 
         SharedFile(m.pid, f.fd, f.dev, f.ino, f.flags, f.pos)
         for m in scene.members
         for f in m.files
-        if (offset_matters(f) and (m.pid, f.fd) in scene.same) or (m.pid, f.fd) in outside
+        if (has_shared_state(f) and (m.pid, f.fd) in scene.same) or (m.pid, f.fd) in outside
     ]

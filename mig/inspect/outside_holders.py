@@ -49,7 +49,7 @@ class OutsideHolders:
                     self._by_name[f"socket:[{f.socket.peer}]"] = None
             elif f.target == epolls.EVENTPOLL and epolls.is_leftover(m.pid, f.fd, self._tree):
                 continue
-            elif f.target.startswith("anon_inode:") or offset_matters(f):
+            elif f.target.startswith("anon_inode:") or has_shared_state(f):
                 self._by_file.setdefault(f.target, []).append((m.pid, f))
             elif f.rdev == DEV_PTMX and stat.S_ISCHR(f.mode):
                 self._by_file.setdefault(f.target, []).append((m.pid, f))
@@ -149,6 +149,6 @@ def deleted(f: OpenFile) -> bool:
     return stat.S_ISREG(f.mode) and f.target.endswith(" (deleted)") and not f.target.startswith("/memfd:")
 
 
-def offset_matters(f: OpenFile) -> bool:
-    """Return whether the descriptor is a regular file whose offset matters to others that share it, so not one opened with O_APPEND."""
-    return stat.S_ISREG(f.mode) and not f.flags & (os.O_APPEND | os.O_PATH) and not f.target.startswith("/memfd:")
+def has_shared_state(f: OpenFile) -> bool:
+    """Return whether the descriptor is a regular file, whose offset and locks matter to others that share its open file description."""
+    return stat.S_ISREG(f.mode) and not f.flags & os.O_PATH and not f.target.startswith("/memfd:")

@@ -28,11 +28,11 @@ def half_pipes(targets: procfs.Targets, known: Collection[str]) -> set[str]:
 
 
 def inherited_files(targets: procfs.Targets, parent: int, known: Collection[int]) -> set[int]:
-    """Return the inode numbers, other than ``known``, of the files in ``targets`` whose offset may be shared with process ``parent``."""
+    """Return the inode numbers, other than ``known``, of the files in ``targets`` that may be inherited from process ``parent``."""
     names, found = {to for to in procfs.targets([parent]).get(parent, {}).values() if to.startswith("/")}, set()
     for pid, its in targets.items():
         for fd in (fd for fd, to in its.items() if to in names):
             with contextlib.suppress(OSError):
-                if stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) and not procfs.descriptor(pid, fd).flags & os.O_APPEND:
+                if stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) and not procfs.descriptor(pid, fd).flags & os.O_PATH:
                     found.add(st.st_ino)
     return found.difference(known)

@@ -76,7 +76,7 @@ class SharedOffsets:
         self._fds: dict[int, int] = {}
         self._real, self._bound = set(marks), bind
         self._names = {i: m.name for i, m in marks.items()}
-        self._appending = {i for i, m in marks.items() if m.flags & os.O_APPEND}  # passed into a sandbox; the offset does not matter
+        self._appending = {i for i, m in marks.items() if m.flags & os.O_APPEND}
         self._given = any(m.name == GIVEN for m in marks.values())
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None
@@ -92,7 +92,7 @@ class SharedOffsets:
         """Likewise the index of each description by its CRIU ``--external`` key, which the foreign mounts make necessary."""
         for i, m in marks.items():
             self._fds[i] = libc.pidfd_getfd(here[m.pid], m.fd)
-            if bind and i not in self._appending:
+            if bind:
                 self._bind(i, m)
         if self._given or not bind:
             self.mounts = {procfs.descriptor(os.getpid(), fd).mnt_id for fd in self._fds.values()}
@@ -166,10 +166,10 @@ class SharedOffsets:
 
     def _settle(self, index: int) -> Shared:
         fd = self._fds[index]
-        if not self._bound or index in self._appending:
+        if not self._bound:
             return Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
         position, contended, has_diverged = ioctls.settle(fd)
-        has_differed = has_diverged or position != os.lseek(fd, 0, os.SEEK_CUR)
+        has_differed = index not in self._appending and (has_diverged or position != os.lseek(fd, 0, os.SEEK_CUR))
         if has_differed and self._queries is not None and index in self._names and self._queries.take(self._inodes.get(index, -1)):
             self.warnings.append(ioctls.describe_missed_seek(self._names[index]))
         return Shared(fd, position, contended)

@@ -2,6 +2,7 @@
 
 Each such owner is an open file description at home, so that home's kernel arbitrates between them all, and between them and home's own
 processes.  That is the description by which the guest has the file open; only a second owner that shares the same one gets another.
+The OFD locks of an inherited file are on the description that processes at home have too.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ class LockOwner(Holder):
     """The waiter for those locks in :attr:`held` that a frozen process at home has not released yet."""
     owed: bool = False
     """Whether some locks in :attr:`held` may be only promised, and not yet acquired in home's kernel."""
+    is_inherited: bool = False
+    """Whether processes at home may add locks to its description, so that it is kept until its file is closed."""
 
 
 @dataclass(slots=True)
@@ -83,7 +86,7 @@ class RecordLocks:
         """Take, change or drop a lock; raises ``BlockingIOError`` when another owner or another process has it."""
         kind, start, end = a.lock
         self.end_delegation(a.node)
-        if a.who not in self.owners and kind == sc.F_UNLCK:
+        if a.who not in self.owners and kind == sc.F_UNLCK and self._inherited(a) < 0:
             return
         self._check_renumbered(a)
         o = self._owner(a)
@@ -266,12 +269,18 @@ class RecordLocks:
 
     def _assign_description(self, o: LockOwner, a: LockRequest) -> None:
         """Give the owner a description if it has none: that of the request's handle, unless another owner uses it."""
-        if o.fd < 0:
+        if o.fd < 0 and (inherited := self._inherited(a)) >= 0:
+            o.fd, o.shared, o.is_inherited = os.dup(inherited), True, True
+        elif o.fd < 0:
             o.fd, o.by = self._description(a)
+
+    def _inherited(self, a: LockRequest) -> int:
+        """Return a descriptor of the description at home if the request is about an OFD lock of an inherited file, else -1."""
+        return self._handles.file(a.fh).inherited if a.owner in self.open_files else -1
 
     def _description(self, a: LockRequest) -> tuple[int, int]:
         f = self._handles.file(a.fh)
-        if any(o.by == a.fh for o in self.owners.values()):
+        if f.is_lent or any(o.by == a.fh for o in self.owners.values()):
             return self._open(a.node, f.flags & os.O_ACCMODE), 0
         return f.duplicate(), a.fh
 
@@ -288,7 +297,7 @@ class RecordLocks:
         o.fd, o.by, o.old, o.shared = fd, 0, None, False
 
     def _tidy(self, o: LockOwner) -> None:
-        if not o.held and not o.wanted and self.owners.get(o.who) is o:
+        if not o.held and not o.wanted and not o.is_inherited and self.owners.get(o.who) is o:
             del self.owners[o.who]
             if o.fd >= 0:
                 o.release(self._guest)
@@ -297,7 +306,7 @@ class RecordLocks:
         self.end_delegation(o.who[0])
         self._guest.before_release(o.key)
         self._cancel_promised(o)
-        o.held = []
+        o.held, o.is_inherited = [], False
         if o.wanted:
             handover.release(o.fd)
         self._tidy(o)
@@ -312,7 +321,8 @@ class RecordLocks:
     def _blocker(self, a: LockRequest) -> tuple[Lock, int]:
         """Return the conflicting lock and its PID according to home's kernel."""
         o = self.owners.get(a.who)
-        return handover.kernel_conflict(o.fd if o is not None and o.fd >= 0 else self._handles.file(a.fh).fd, a.lock)
+        fd = o.fd if o is not None and o.fd >= 0 else self._inherited(a)
+        return handover.kernel_conflict(fd if fd >= 0 else self._handles.file(a.fh).fd, a.lock)
 
     def _is_process(self, o: LockOwner) -> bool:
         """Guess whether the owner is a process rather than an open file, which FUSE does not say.  A process uses one owner id for all

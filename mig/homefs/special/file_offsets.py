@@ -7,6 +7,8 @@ The host's kernel keeps a position of its own, and tells only offsets.  A reques
 the real position; any other follows an lseek(2), which is repeated here.  pread(2) and pwrite(2) look the same but leave the position
 alone, so the keeper is asked which call the thread is in, once for each run of consecutive requests, and for each read whose data
 would differ.
+
+A file with O_APPEND is bound for its locks. Its writes need no position, so it keeps the host's until the guest is frozen or exits.
 """
 
 from __future__ import annotations
@@ -208,6 +210,7 @@ class SharedPositions:
     def __init__(self, operations: Operations, descriptions: dict[int, Description], ask: AskCaller) -> None:
         self._o, self._descriptions, self._ask = operations, descriptions, ask
         self._cursors: dict[int, Cursor] = {}
+        self._appending: dict[int, Cursor] = {}
         self._lock = threading.Lock()
         self._closed = False
 
@@ -239,15 +242,23 @@ class SharedPositions:
             if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:
                 raise OSError(errno.EEXIST, "there is no room for this description")
             self._descriptions[first] = made = Description(self._o.handles.file(fh).duplicate())
-            self._cursors[fh] = Cursor(made, os.lseek(made.fd, second, os.SEEK_SET))
+            self._o.handles.file(fh).is_lent = True
+            self._bind(fh, made, os.lseek(made.fd, second, os.SEEK_SET))
         elif command == ioctls.BIND:
             d = self._descriptions.get(first)
             if d is None or d.key != self._o.handles.file(fh).key:
                 raise OSError(errno.ENOENT, "the name leads to another file now")
-            self._cursors[fh], self._o.handles.file(fh).inherited = Cursor(d, second), d.fd
+            self._bind(fh, d, second)
+        elif fh in self._appending:
+            first, second = _settle_appending(self._appending[fh], first), 0
         else:
             first, second = self._settle(self._cursors[fh], first)
         return ioctls.OUT.pack(0, 0, 0, 0) + ioctls.ARGUMENTS.pack(first, second)
+
+    def _bind(self, fh: int, d: Description, position: int) -> None:
+        f = self._o.handles.file(fh)
+        f.inherited = d.fd
+        (self._appending if f.flags & os.O_APPEND else self._cursors)[fh] = Cursor(d, position)
 
     def _settle(self, c: Cursor, offset: int) -> tuple[int, int]:
         """Apply the last ``offset`` of a frozen or exited guest.  Returns the position at home, and the flags of :func:`ioctls.settle`."""
@@ -265,7 +276,7 @@ class SharedPositions:
         fh, offset, _, flags, _, status_flags, _ = p.READ_IN.unpack_from(r.body)
         c = self._cursors.get(fh)
         if not reads and status_flags & os.O_ACCMODE:  # write-back and copies carry no status flags
-            _follow_append(self._o.handles.file(fh), c, status_flags & os.O_APPEND)
+            _follow_append(self._o.handles.file(fh), status_flags & os.O_APPEND)
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
             return inner(r)
         earlier = c.asking.get(r.pid)
@@ -378,9 +389,18 @@ class SharedPositions:
             d.used(offset, offset + done)
 
 
-def _follow_append(f: OpenFile, c: Cursor | None, append: int) -> None:
+def _settle_appending(c: Cursor, offset: int) -> int:
+    """Hand the host's ``offset`` of a file with O_APPEND to home if the guest has moved it, and return the position at home."""
+    d = c.description
+    if offset != c.position:  # if others have moved it too, the last append has left it at the end
+        os.lseek(d.fd, *((offset, os.SEEK_SET) if d.tell() == c.position else (0, os.SEEK_END)))
+        c.position = offset
+    return d.tell()
+
+
+def _follow_append(f: OpenFile, append: int) -> None:
     """Repeat at home the guest's fcntl(2) that set or cleared O_APPEND.  FUSE reports it only in the flags of the next write."""
     if f.flags & os.O_APPEND != append:
-        for fd in (f.fd, c.description.fd) if c else (f.fd,):
+        for fd in (f.fd, f.inherited) if f.inherited >= 0 else (f.fd,):
             fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_APPEND | append)
         f.flags ^= os.O_APPEND

@@ -58,9 +58,11 @@ def test_refusals(ours: list[OpenFile], theirs: list[OpenFile], more: dict[str, 
     assert {reason in found for found in cut(ours, theirs, **more).reasons} == {True}
 
 
-def test_only_a_shared_write_position_needs_home() -> None:
+def test_only_a_shared_output_file_needs_home() -> None:
     assert cut([regular(os.O_WRONLY)], [], same={(20, 5)}).files == [(20, 5)]
-    assert cut([regular(os.O_WRONLY | os.O_APPEND)], [], same={(20, 5)}) == cut([regular(os.O_WRONLY)], []) == Cut()
+    assert cut([regular(os.O_WRONLY | os.O_APPEND)], [], same={(20, 5)}).files == [(20, 5)]
+    assert cut([regular(os.O_RDWR | os.O_APPEND)], [], same={(20, 5)}).files == [(20, 5)]
+    assert cut([regular(os.O_WRONLY)], []) == Cut()
 
 
 @pytest.mark.parametrize(("path", "writable", "refused"), [("/dev/zero (deleted)", False, True), ("/f", True, True), ("/f", False, False)])

@@ -1,0 +1,94 @@
+"""A lock of an open file that a guest has inherited belongs to all processes that have it, on whichever node it was taken."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.cluster.test_positions import pair
+from tests.support.lab.helpers import file_text, migrate
+from tests.support.lab.split import child, parent
+
+pytestmark = pytest.mark.thorough
+
+APPEND = "os.O_WRONLY | os.O_APPEND"
+
+
+def ofd(kind: str, fd: str = "FD") -> str:
+    """Return an expression that sets an OFD lock on the first ten bytes, and is true."""
+    lock = f"__import__('struct').pack('hhqqq', __import__('fcntl').F_{kind}, 0, 0, 10, 0)"
+    return f"bool(__import__('fcntl').fcntl({fd}, 37, {lock}))"
+
+
+def is_locked(lab: Any, path: str, call: str) -> bool:
+    script = f"import fcntl\ntry: fcntl.{call}(open({path!r}, 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)\nexcept BlockingIOError: print('locked')"
+    return bool(lab.run("n1", ["python3", "-Sc", script], 1000, check=True).stdout)
+
+
+def test_a_flock_through_an_appending_descriptor_outlives_the_guest(lab: Any) -> None:
+    script = """
+    cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT; exec 9>>lock
+    state() { flock -n lock echo free || echo locked; }
+    away() { mosrun -N n2 sh -c "test -d /.cell && $1" || echo failed; }
+    away 'flock 9'; state; away true; state; away 'flock -n 9'; state; away 'flock -u 9'; state
+    away 'flock 9'; exec 9>&-; flock lock echo released
+    """
+    said = lab.run("n1", script, 1000, check=True)
+    assert (said.stdout.split(), said.stderr) == (["locked", "locked", "locked", "free", "released"], "")
+
+
+def test_a_guest_shares_a_flock_that_its_parent_takes_later(lab: Any) -> None:
+    with pair(lab, APPEND) as (p, path):
+        for to in ("n2", "home", "n3"):
+            p.move(to)
+            p.here("fcntl.flock(FD, fcntl.LOCK_EX)")
+            assert p.there("__import__('fcntl').flock(FD, 2 | 4)") is None and is_locked(lab, path, "flock"), to
+            assert p.there("__import__('fcntl').flock(FD, 8)") is None and not is_locked(lab, path, "flock"), to
+        p.end()
+
+
+@pytest.mark.parametrize("flags", ["os.O_RDWR", APPEND])
+def test_an_ofd_lock_belongs_to_parent_and_guest(lab: Any, flags: str) -> None:
+    with pair(lab, flags) as (p, path):
+        p.move("n2")
+        assert p.here(ofd("WRLCK")) and p.there(ofd("UNLCK")) is True and not is_locked(lab, path, "lockf")
+        assert p.there(ofd("WRLCK")) is True and p.here(ofd("WRLCK"))
+        p.move("n3")
+        p.end()
+        assert is_locked(lab, path, "lockf")
+        assert p.here(ofd("UNLCK")) and not is_locked(lab, path, "lockf")
+
+
+def test_a_lock_of_the_process_still_ends_with_it(lab: Any) -> None:
+    with pair(lab, APPEND) as (p, path):
+        p.move("n2")
+        assert p.there("__import__('fcntl').lockf(FD, 2)") is None and is_locked(lab, path, "lockf")
+        p.end()
+        lab.wait_for(lambda: not is_locked(lab, path, "lockf"), "the lock is released")
+
+
+def test_the_offset_of_an_appending_descriptor_is_handed_back(lab: Any) -> None:
+    with pair(lab, "os.O_RDWR | os.O_APPEND", "abcdef") as (p, path):
+        p.move("n2")
+        assert p.there("os.read(FD, 2)") == b"ab"
+        p.move("home")
+        assert (p.there("os.read(FD, 1)"), p.here("os.read(FD, 1)")) == (b"c", b"d")
+        p.move("n3")
+        assert p.there("os.write(FD, b'gh')") == 2
+        p.end()
+        assert p.here("os.lseek(FD, 0, os.SEEK_CUR)") == 8 and file_text(lab, path) == "abcdefgh"
+
+
+def test_a_flock_of_a_part_outlives_it(lab: Any) -> None:
+    with parent(lab) as s:
+        path = f"/tmp/part-lock-{s.pid}"
+        s.do(f"import fcntl; fd = os.open({path!r}, {APPEND} | os.O_CREAT)")
+        pid = child(lab, s)
+        migrate(lab, pid, "n3")
+        s.do(f"ask({pid}, '[os.write(fd, b\"part \"), fcntl.flock(fd, fcntl.LOCK_EX)]'); tell({pid}, 'os._exit(0)')")
+        assert s.ask(f"wait({pid})") == "status 0" and is_locked(lab, path, "flock")
+        s.do("os.write(fd, b'rest'); fcntl.flock(fd, fcntl.LOCK_UN)")
+        assert not is_locked(lab, path, "flock") and file_text(lab, path) == "part rest"
+        s.do(f"os.unlink({path!r})")
+        assert s.end() == 0
