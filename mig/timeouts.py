@@ -259,6 +259,8 @@ BARRIER = Silence(5.0)
 """Timeout for a host to process all pending invalidations."""
 INTERRUPT = Silence(10.0)
 """How long a FUSE interrupt that overtook its request is remembered; the two use different connections."""
+LAST_CLOSE = Silence(2.0)
+"""How long the start of a program waits for its writers at home. One may stand for another guest's descriptor that is already closed."""
 GOING = Silence(5.0)
 """How long a non-blocking lock request waits anyway if the lock's holder is the guest's former process at home, which is about to exit."""
 

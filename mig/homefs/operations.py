@@ -25,6 +25,7 @@ from mig.homefs.name_operations import RENAME_EXCHANGE, NameOperations, componen
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
+from mig.homefs.special.busy_programs import after_writers
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -242,6 +243,9 @@ class Operations(NameOperations):
         is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         node.version = now if standing is CacheMode.UNKNOWN and node.has_timestamps else None
+        if flags & p.FMODE_EXEC and self._sharing.may_have_writer(node.key):
+            release = partial(self._release, node.id, p.OPEN_OUT.unpack(reply)[0])
+            return after_writers(self._sharing, node.key, reply, invalidate=partial(self._invalidate, node.key), release=release)
         if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
@@ -368,14 +372,16 @@ class Operations(NameOperations):
         return b""
 
     def release(self, r: Request) -> bytes:
-        number = p.RELEASE_IN.unpack_from(r.body)[0]
+        self._release(r.node, p.RELEASE_IN.unpack_from(r.body)[0])
+        return b""
+
+    def _release(self, node_id: int, number: int) -> None:
         self.locks.release(number)
-        node = self.nodes.by_id.get(r.node)
+        node = self.nodes.by_id.get(node_id)
         if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
             node.version = settled(node.opened or version(os.stat(node.fd)))
         if self.handles.release(number) is not None and node is not None:
             node.handles -= 1
-        return b""
 
     # -- directories -----------------------------------------------------------------------------------------------------------------
 

@@ -47,3 +47,20 @@ def test_a_write_that_cannot_be_denied_is_reported(lab: Any) -> None:
     overwrite = "while dd if=new of=prog.so conv=notrunc 2>&1 | grep -q 'Text file busy'; do sleep 0.05; done; : >> prog.so"
     said = lab.run("n1", f"{SETUP}mv prog prog.so; mosrun -N n2 ./prog.so & await runs; {overwrite}; touch go; wait $!", 1000)
     assert (said.returncode, said.stdout) == (74, "old\nnew\n") and said.stderr.count("prog.so was overwritten while it ran") == 1
+
+
+@pytest.mark.thorough
+def test_one_that_home_is_writing_cannot_be_started(lab: Any) -> None:
+    guest = "test -d /.cell && ./prog; echo $?; touch tried; until test -e closed; do sleep 0.05; done; ./prog"
+    script = f"touch go; exec 3>> prog; mosrun -N n2 sh -c '{guest}' 3>&- & await tried; exec 3>&-; touch closed; wait $!"
+    said = lab.run("n1", SETUP + script, 1000)
+    assert (said.returncode, said.stdout.split()) == (0, ["126", "old", "old"]) and "Text file busy" in said.stderr
+
+
+@pytest.mark.thorough
+def test_one_that_a_guest_has_just_written_can(lab: Any) -> None:
+    """Home learns of a guest's last close only after that call has returned."""
+    write = "for i in 1 2 3 4 5; do cp /bin/true t$i; ./t$i && cp /bin/true u$i && echo u$i; done"
+    script = f"mosrun -N n2 sh -c '{write}' | mosrun -N n3 sh -c 'while read name; do ./$name && echo ran; done'"
+    said = lab.run("n1", f"""cd "$(mktemp -d -p /var/tmp)"; trap 'rm -r "$PWD"' EXIT; {script}""", 1000)
+    assert (said.returncode, said.stdout, said.stderr) == (0, "ran\n" * 5, "")

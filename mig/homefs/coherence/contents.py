@@ -175,6 +175,13 @@ class SharingTracker:
         """Return whether :meth:`check_program` may block for the file."""
         return (use := self._uses.get(key)) is not None and use.program is not None
 
+    def may_have_writer(self, key: Key) -> bool:
+        """Return whether a file that the guest only reads still cannot get a lease, which shows that it is open for writing."""
+        with self._lock:
+            if (use := self._uses.get(key)) is not None:
+                self._settle(use)
+            return use is not None and use.lease < 0 and use.knowable and not use.writers
+
     def is_watched(self, key: Key) -> bool:
         """Return whether opens of the file at home wait for the server's permission."""
         return (use := self._uses.get(key)) is not None and use.watched
@@ -211,6 +218,10 @@ class SharingTracker:
     def others(self, keys: Collection[Key], readers: Collection[Key]) -> dict[Key, int]:
         """See :meth:`OpenerScanner.scan_now`."""
         return self._scanner.scan_now(keys, readers)
+
+    def find_writer(self, key: Key, found: Found, after_s: float) -> None:
+        """See :meth:`OpenerScanner.schedule`."""
+        self._scanner.schedule(key, found, after_s=after_s)
 
     def set_guest(self, guest: int) -> None:
         """Serve another guest, whose deputy has this PID.  No file may be open."""

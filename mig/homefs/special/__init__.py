@@ -4,4 +4,5 @@
 :mod:`.service_sockets` and :mod:`.socket_names`: unix sockets.  :mod:`.unlinked`: deleted files.  :mod:`.databases`: SQLite.
 :mod:`.synthetic`: mount points that only the host sees.  :mod:`.code_files`: headers and libraries.
 :mod:`.read_only_names`: a sandbox's read-only name for a file that was passed in for writing.
+:mod:`.programs` and :mod:`.busy_programs`: programs that are executed and written at the same time.
 """
