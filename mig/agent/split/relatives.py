@@ -104,6 +104,14 @@ class Relatives:
                 os.close(fd)
 
 
+def job_root(pid: int) -> int:
+    """Return the deputy that has the job's standard error: for a part its topmost ancestor that is a deputy, and otherwise ``pid``."""
+    with contextlib.suppress(ProcessLookupError):
+        while (parent := procfs.stat(pid).ppid) > 1 and _is_deputy(parent):
+            pid = parent
+    return pid
+
+
 def _is_deputy(pid: int) -> bool:
     """Return whether the process is a live deputy. The process that holds a guest's old memory is a deputy's child too."""
     try:

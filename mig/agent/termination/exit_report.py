@@ -9,6 +9,7 @@ from collections.abc import Awaitable
 
 from mig import job_stderr
 from mig.agent.guest import HomeGuest
+from mig.agent.split.relatives import job_root
 from mig.agent.stall_reason import Cause
 
 UNRELIABLE = os.EX_IOERR
@@ -72,5 +73,6 @@ class ExitReport:
         return UNRELIABLE << 8 if self.unreliable and not status else status
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
-        """Print the warnings on the deputy's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
-        job_stderr.warn(self._guest.pid, what, self._warnings, into_files=into_files)
+        """Print the warnings on the job's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
+        if self._warnings:
+            job_stderr.warn(job_root(self._guest.pid), what, self._warnings, into_files=into_files)
