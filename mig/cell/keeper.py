@@ -125,6 +125,7 @@ class Keeper(RunningKeeper):
             case split.AskPart() as question:
                 self._tasks.spawn(self._splitter.describe(question))
             case split.Relatives() as relatives:
+                self.tracers.add_relatives(relatives.groups)
                 self.relatives.update(relatives)
             case split.CancelSplit():
                 if self._moving is not None:

@@ -32,7 +32,7 @@ def _globs(first: int, last: int) -> Iterator[str]:
         first += count * 10**free
 
 
-def foreign_path(ranges: Iterable[PidRange]) -> str:
-    """Return the filter on the argument ``filename``, which needs Linux 5.17."""
-    own = " || ".join(f'filename.ustring ~ "/proc/{glob}{rest}"' for glob in patterns(ranges) for rest in ("", "/*"))
-    return f'filename.ustring ~ "/proc/[1-9]*" && !({own})'
+def foreign_path(ranges: Iterable[PidRange], argument: str = "filename") -> str:
+    """Return the filter on the path ``argument`` of a system call, which needs Linux 5.17."""
+    own = " || ".join(f'{argument}.ustring ~ "/proc/{glob}{rest}"' for glob in patterns(ranges) for rest in ("", "/*"))
+    return f'{argument}.ustring ~ "/proc/[1-9]*" && !({own})'

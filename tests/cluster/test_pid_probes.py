@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import servant
+from tests.support.lab.helpers import migrate, servant
+from tests.support.lab.split import child, parent
 
 PROBE = """
 import subprocess
@@ -16,6 +17,7 @@ def exists(pid):
 """
 SEARCHES = [
     "pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail", "test -d /proc/$0", "cat /proc/$0/stat",
+    "test -r /proc/$0", "stat /proc/$0", "readlink /proc/$0/exe", "python3 -Sc \"import os; os._exit(not os.access('/proc/$0', 0))\"",
 ]  # fmt: skip
 
 
@@ -56,6 +58,12 @@ def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_ordinary_programs_are_not(lab: Any) -> None:
+    script = "bash -c 'cat <(realpath /proc/self/exe /dev/fd/0)' && ls -l /proc/$$/ && python3 -Sc 'import socket; socket.if_nameindex()'"
+    assert lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"test -d /.cell && {script}"], 1000, check=True).stderr == ""
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("rest", ["", "on a node with a long name"])
 def test_a_pid_file_of_a_process_at_home_is_reported(lab: Any, rest: str) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
@@ -71,3 +79,26 @@ def test_a_signal_that_misses_a_process_at_home_is_reported(lab: Any) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
     said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"kill {at_home} 2>/dev/null || true"], 1000, check=True)
     assert f"it was told that process {at_home} does not exist" in said.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("command", "what"), [("cat /proc/locks", "file locks"), ("cat /proc/net/tcp6", "sockets"), ("ss -x", "sockets")])
+def test_a_list_of_locks_or_sockets_is_reported(lab: Any, command: str, what: str) -> None:
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"{command} >/dev/null"], 1000, check=True)
+    assert said.stderr.count(f"has listed the {what} on n2") == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("is_foreign", [True, False])
+def test_a_part_is_warned_only_of_processes_outside_its_job(lab: Any, is_foreign: bool) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    with parent(lab) as s:
+        part, sibling = child(lab, s), child(lab, s)
+        migrate(lab, part, "n3")
+        young = child(lab, s)
+        s.do(f"ask({part}, 'exec(\"def lives(pid):\\\\n try: return not os.kill(pid, 0)\\\\n except OSError: return False\", globals())')")
+        lab.wait_for(lambda: s.ask(f"ask({part}, 'lives({young})')"), "a later sibling has a placeholder")
+        for pid in [at_home] if is_foreign else [part, s.pid, sibling, young]:
+            assert s.ask(f"ask({part}, 'os.path.exists(\"/proc/{pid}\")')") != is_foreign
+        s.begin(f"[tell(pid, 'os._exit(0)') or wait(pid) for pid in {part, sibling, young}]")  # a warning may precede the answer
+        assert s.end() == 0 and ("has searched the processes on n3" in s.last_words()) == is_foreign

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -15,10 +16,17 @@ from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
+_LOOKUPS = {
+    "newfstatat": "filename", "statx": "filename", "openat": "filename", "access": "filename", "faccessat": "filename",
+    "faccessat2": "filename", "readlink": "path", "readlinkat": "pathname",
+}  # fmt: skip
+"""The system calls by which programs look up a process in /proc, with the name of their path argument."""
+_SOCKET_TABLES = " || ".join(f'filename.ustring ~ "/proc*/net/{name}"' for name in ("tcp", "tcp6", "udp", "udp6", "unix"))
+_SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
 
 class _Lookups:
-    """Counts the calls of stat(3) and open(3) for /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`."""
+    """Counts the lookups of /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`."""
 
     def __init__(self, cgroup: Path, own: list[PidRange]) -> None:
         self._cgroup, self._own, self._earlier = str(cgroup), own, 0
@@ -26,15 +34,15 @@ class _Lookups:
 
     def _open(self) -> list[Counter]:
         with contextlib.ExitStack() as stack:
-            condition = foreign_path(self._own)
-            made = (Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup) for call in ("newfstatat", "openat"))
+            conditions = {argument: foreign_path(self._own, argument) for argument in set(_LOOKUPS.values())}
+            made = (Counter(f"syscalls/sys_enter_{call}", conditions[argument], cgroup=self._cgroup) for call, argument in _LOOKUPS.items())
             counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
             stack.pop_all()
         return counters
 
-    def add_own(self, pids: PidRange) -> None:
-        self._own = merge([*self._own, pids])
-        if self._counters:
+    def add_own(self, pids: Iterable[PidRange]) -> None:
+        before, self._own = merge(self._own), merge([*self._own, *pids])
+        if self._counters and self._own != before:
             with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
                 counters, earlier = self._open(), self.read()
                 self.close()
@@ -75,10 +83,19 @@ class CallWarnings:
             self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)
 
-    def add_own(self, pids: PidRange) -> None:
+    def add_own(self, pids: Iterable[PidRange]) -> None:
         """Take these PIDs for the guest's own from now on."""
         if self._lookups is not None:
             self._lookups.add_own(pids)
+
+    def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
+        """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""
+        tables = [("openat", 'filename.ustring == "/proc/locks"', "file locks")]
+        tables += [("openat", _SOCKET_TABLES, "sockets"), ("socket", _SOCK_DIAG, "sockets")] * sockets
+        for call, condition, what in tables:
+            warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
+            with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
+                self._detectors.append((Counter(f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning))
 
     def watch_signals(self, cgroup: Path, facts: ProcessFacts) -> None:
         """Detect signals to the guest's parent, and to its process group if that has its leader at home."""

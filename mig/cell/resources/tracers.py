@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
@@ -37,8 +37,9 @@ class Tracers:
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
         self.probes = PidProbes(cgroup, init, facts, children, tell)
         arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
-        own = [*arrived, children.pid_range] if children.pid_range is not None and not request.relatives else []
+        own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
         self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own)
+        self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
         if not request.relatives:
             self._calls.watch_signals(cgroup, facts)
         if request.saves:
@@ -50,7 +51,11 @@ class Tracers:
 
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
-        self._calls.add_own(pids)
+        self._calls.add_own([pids])
+
+    def add_relatives(self, pids: Iterable[int]) -> None:
+        """Note the other processes of a part's job, which have placeholders in its cell."""
+        self._calls.add_own(singles(pids))
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
