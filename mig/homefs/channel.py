@@ -13,6 +13,7 @@ from typing import Protocol
 
 from mig.homefs import protocol as p
 from mig.homefs.coherence.cached_metadata import StaleEntryError
+from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
 from mig.homefs.operations import Operations
@@ -41,6 +42,7 @@ class ReplyOrder(Protocol):
 
     fenced: bool
     operations: Operations
+    renames: RenamedDirectories
 
     def process_changes(self) -> None: ...
     def is_coherent(self) -> bool: ...
@@ -128,7 +130,7 @@ class Channel:
             self._home.in_order(partial(self._fail_late, r.unique, errno.ENOENT, e.listing))
         except OSError as e:
             if op in IN_ORDER:
-                self._home.in_order(partial(self._fail_late, r.unique, e.errno or errno.EIO), locked=op not in UNLOCKED)
+                self._in_order(op, uid, partial(self._fail_late, r.unique, e.errno or errno.EIO))
             else:
                 self._reply(r.unique, e.errno or errno.EIO)
         except Exception:  # a malformed message or a bug: only this request fails
@@ -140,9 +142,14 @@ class Channel:
             elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_coherent():
                 if op == p.LOOKUP and self._home.has_stale_entries():  # this reply cannot wait for them, but the GETATTR of a stat(2) can
                     reply = p.with_expired_attributes(reply)
-                self._home.in_order(partial(self._answer_late, r.unique, reply), locked=op not in UNLOCKED)
+                self._in_order(op, uid, partial(self._answer_late, r.unique, reply))
             else:
                 self._answer(r, reply)
+
+    def _in_order(self, op: int, uid: int, answer: Callable[[], None]) -> None:
+        """Call ``answer`` when the host has caught up with home. The keeper's lookups after a rename are root's, and take locks."""
+        is_locked = op not in UNLOCKED and op not in (p.SETLK, p.SETLKW)
+        self._home.in_order(answer if is_locked or not uid else partial(self._home.renames.after, answer), locked=is_locked)
 
     def _send_batch(self) -> None:
         if self._batch:
@@ -244,11 +251,11 @@ class Channel:
             locks.interrupt(p.U64.unpack_from(r.body)[0])
         elif op in (p.SETLK, p.SETLKW):
             credentials.become(0, 0)
-            node, unique, wanted = r.node, r.unique, bytes(r.body) if r.cache & p.WANTS_DELEGATION else b""
+            node, unique, uid, wanted = r.node, r.unique, r.uid, bytes(r.body) if r.cache & p.WANTS_DELEGATION else b""
 
             def answer(error: int) -> None:
                 mark = p.DELEGATED if wanted and not error and self._home.delegate_locks(node, wanted, unique) else 0
-                self._home.in_order(partial(self._fail_late, unique | mark, error), locked=False)
+                self._in_order(op, uid, partial(self._fail_late, unique | mark, error))
 
             locks.ask(r.node, r.body, unique, answer, wait=op == p.SETLKW)
         else:

@@ -16,7 +16,7 @@ from typing import Protocol
 from mig import timeouts
 from mig.homefs import parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
-from mig.homefs.callers import RENAMED, AskCaller, MountPointLayer
+from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
@@ -26,6 +26,7 @@ from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
 from mig.homefs.coherence.prefetch import PrefetchLayer
+from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.coherence.truncation import TruncationLayer
 from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
@@ -113,7 +114,7 @@ class Mount:
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
-        self._changes, self._ask_caller = server.changes, server.ask_caller
+        self._changes, self.renames = server.changes, RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False))
         self._is_inherited = False
         self._begin(server)
 
@@ -238,12 +239,12 @@ class Mount:
 
     def is_coherent(self) -> bool:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
-        return self._changes.is_caught_up() and not self.invalidator.waiting
+        return self._changes.is_caught_up() and not self.invalidator.waiting and not self.renames.are_pending
 
     def has_stale_entries(self) -> bool:
-        """Return whether the host has yet to invalidate an entry that home has changed."""
+        """Return whether the host has yet to invalidate or move an entry that home has changed."""
         self.process_changes()
-        return self.invalidator.waiting_for_entries
+        return self.invalidator.waiting_for_entries or self.renames.are_pending
 
     def _lags(self) -> bool:
         self.process_changes()
@@ -294,7 +295,7 @@ class Mount:
     def moved(self, directory: Key) -> None:
         """Have the host look up a directory that was renamed, which moves its dentry."""
         if self.operations.keeper_answers and (path := self.nodes.new_path(directory)):
-            self._ask_caller(RENAMED, 0, 0, lambda _: None, path)
+            self.renames.add(path)
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""

@@ -142,7 +142,8 @@ class HomeServer:
         relay.set_inheritable(False)
         self.host_cache.names = self.host_cache.opens = True
         self.host_cache.writes = not self._is_partial
-        threading.Thread(target=barrier.serve, args=(relay, self.changes, self._wait_for_hosts), name="barrier", daemon=True).start()
+        args = relay, self.changes, self._wait_for_hosts, lambda: [m.renames for m in self.mounts()]
+        threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 
     def _wait_for_hosts(self) -> None:
         for m in self.mounts():

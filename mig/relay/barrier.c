@@ -3,7 +3,7 @@
  * All input passes here: pipes, terminal, services, packets and signals. After each read from the owner, one poll(2) of three descriptors
  * from the file server (mig/homefs/coherence/barrier.py) tells whether a change may be pending. If so, the connection waits for the server
  * to echo a u64 ticket. One ticket is outstanding at a time, and covers only the data that was read before it was sent. Ticket 0 asks for
- * the descriptors.
+ * the descriptors. HURRY tells the server that the keeper's connection is held, so that it must not wait for the keeper.
  */
 #include "relay.h"
 #include <poll.h>
@@ -14,17 +14,22 @@
 enum { EVENTS, DIRTY, MOUNTS, CONTROL, POLLED };
 enum { TIMEOUT_MS = 5000 }; /* longer than a host may cache anything that a change at home does not wait for */
 
+static const uint64_t HURRY = UINT64_MAX;
 static int server = -1;
 static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}, {-1, POLLPRI, 0}, {-1, POLLIN, 0}};
-static uint64_t wanted, asked, answered;
+static uint64_t wanted, asked, answered, keepers_ticket, hurried;
 static long asked_at;
 
 static void ask(void)
 {
-	if (asked != answered || wanted <= asked)
-		return;
-	asked++, asked_at = now_ms();
-	send(server, &asked, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
+	if (asked == answered && wanted > asked) {
+		asked++, asked_at = now_ms();
+		send(server, &asked, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
+	}
+	if (keepers_ticket > answered && hurried != asked) {
+		hurried = asked;
+		send(server, &HURRY, sizeof HURRY, MSG_DONTWAIT | MSG_NOSIGNAL);
+	}
 }
 
 static void release(uint64_t ticket)
@@ -89,6 +94,8 @@ void barrier_hold(struct conn *c)
 	if (server < 0 || (asked == answered && polled[EVENTS].fd >= 0 && !poll(polled, CONTROL, 0)))
 		return;
 	c->ticket = wanted = asked + 1;
+	if (c->holds_on_demand)
+		keepers_ticket = wanted;
 	ask();
 }
 

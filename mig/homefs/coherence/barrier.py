@@ -10,27 +10,47 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterable
 
 from mig.homefs import protocol as p
 from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
+from mig.homefs.coherence.renames import RenamedDirectories
+from mig.kernel.ready import readable
+
+_HURRY = b"\xff" * p.U64.size
+"""The relay's notice that it holds back the messages to the keeper too, because a signal or a datagram is among them."""
+_POLL_S = 0.002
+_Renames = Callable[[], Iterable[RenamedDirectories]]
 
 
-def serve(relay: socket.socket, changes: DirectoryWatcher, wait_for_hosts: Callable[[], None]) -> None:
+def serve(relay: socket.socket, changes: DirectoryWatcher, wait_for_hosts: Callable[[], None], renames: _Renames) -> None:
     """Answer the tickets on the seqpacket socket ``relay`` until it is closed.
 
-    ``wait_for_hosts`` blocks until the invalidations sent so far have taken effect.
+    ``wait_for_hosts`` blocks until the invalidations sent so far have taken effect. ``renames`` returns those of each mount.
     """
     with relay, contextlib.suppress(ConnectionError):  # the agent has exited
         while ticket := relay.recv(p.U64.size):
+            if ticket == _HURRY:
+                continue
             if not any(ticket):
                 _send_indicators(relay, changes)
                 continue
             changes.catch_up()
             batches = changes.batches
             wait_for_hosts()
-            changes.mark_clean(batches)
+            if all(_await_keeper(r, relay) for r in renames() if r.are_pending):
+                changes.mark_clean(batches)
             relay.send(ticket)  # atomic: a packet
+
+
+def _await_keeper(renames: RenamedDirectories, relay: socket.socket) -> bool:
+    """Wait until the keeper has followed the renames so far. Returns False if the relay has sent :data:`_HURRY` before that."""
+    renames.after((done := threading.Event()).set)
+    while not done.wait(_POLL_S):
+        if readable(relay.fileno(), seconds=0):
+            return False
+    return True
 
 
 def _send_indicators(relay: socket.socket, changes: DirectoryWatcher) -> None:
