@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_positions import pair
 from tests.support.lab.helpers import file_text, migrate
+from tests.support.lab.pair import pair
 from tests.support.lab.split import child, parent
 
 pytestmark = pytest.mark.thorough

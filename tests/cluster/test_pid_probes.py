@@ -100,5 +100,5 @@ def test_a_part_is_warned_only_of_processes_outside_its_job(lab: Any, is_foreign
         lab.wait_for(lambda: s.ask(f"ask({part}, 'lives({young})')"), "a later sibling has a placeholder")
         for pid in [at_home] if is_foreign else [part, s.pid, sibling, young]:
             assert s.ask(f"ask({part}, 'os.path.exists(\"/proc/{pid}\")')") != is_foreign
-        s.begin(f"[tell(pid, 'os._exit(0)') or wait(pid) for pid in {part, sibling, young}]")  # a warning may precede the answer
+        s.do(f"for pid in {part, sibling, young}: tell(pid, 'os._exit(0)'); wait(pid)")
         assert s.end() == 0 and ("has searched the processes on n3" in s.last_words()) == is_foreign

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_positions import Pair
 from tests.support.lab.helpers import servant
+from tests.support.lab.pair import Pair
 
 NEWS = {
     "pipe": ("tell('0')", "sys.stdin.readline()"),

@@ -121,7 +121,8 @@ def test_a_file_whose_offset_is_shared_with_one_that_stays(tmp_path: Path) -> No
         with running(f"f = open({str(own)!r}, 'w')", pass_fds=(s.fileno(), a.fileno())) as p:
             f = gather(p.pid)
             assert f.reasons == []
-            (x,) = f.shared_files
+            x, appending = sorted(f.shared_files, key=lambda file: file.fd)
+            assert appending.ino == appended.stat().st_ino
             assert (x.pid, x.fd, x.pos, x.ino) == (p.pid, s.fileno(), 5, shared.stat().st_ino)
 
 

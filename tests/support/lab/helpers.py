@@ -69,7 +69,7 @@ class Servant:
         self._from, give = os.pipe()
         for fd in (take, give):
             os.fchown(fd, uid, uid)  # as if its user's shell had made them
-        self._read = b""
+        self._read = self._warnings = b""
         argv = [*wrapper, "/usr/bin/python3" if wrapper else "python3", "-S", str(GUESTS / "servant.py")]
         env = {**enter.environment(), **(env or {})}
         try:
@@ -106,16 +106,19 @@ class Servant:
             assert got, f"the guest ended, its last words: {self._read.decode()}"
             self._read += got
         line, _, self._read = self._read.partition(b"\n")
+        if line.startswith(b"mosrun: "):  # about a part that has exited
+            self._warnings += line + b"\n"
+            return self.answer()
         ok, value = json.loads(line)
         assert ok, value
         return None if value is None else ast.literal_eval(value)
 
     def last_words(self) -> str:
-        """All further output, up to its end."""
+        """All further output, up to its end, after the warnings that came between its answers."""
         while True:
             assert select.select([self._from], [], [], PATIENCE)[0], f"it has not ended; so far {self._read!r}"
             if not (got := os.read(self._from, 1 << 16)):
-                return self._read.decode()
+                return (self._warnings + self._read).decode()
             self._read += got
 
     def move(self, to: str) -> dict[str, Any]:
