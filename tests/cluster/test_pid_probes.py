@@ -15,9 +15,12 @@ def exists(pid):
     try: return os.kill(pid, 0) is None
     except ProcessLookupError: return False
 """
+OLD_CALLS = ["2, b'/proc/$0', 0", "4, b'/proc/$0', bytes(256)", "6, b'/proc/$0', bytes(256)"]
+"""open, stat and lstat, which musl and old static programs use."""
 SEARCHES = [
     "pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail", "test -d /proc/$0", "cat /proc/$0/stat",
     "test -r /proc/$0", "stat /proc/$0", "readlink /proc/$0/exe", "python3 -Sc \"import os; os._exit(not os.access('/proc/$0', 0))\"",
+    *(f"python3 -Sc \"import ctypes, os; os._exit(ctypes.CDLL(None).syscall({call}) < 0)\"" for call in OLD_CALLS),
 ]  # fmt: skip
 
 

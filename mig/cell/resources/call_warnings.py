@@ -18,9 +18,11 @@ from mig.pids.ranges import PidRange, merge
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
 _LOOKUPS = {
     "newfstatat": "filename", "statx": "filename", "openat": "filename", "access": "filename", "faccessat": "filename",
-    "faccessat2": "filename", "readlink": "path", "readlinkat": "pathname",
+    "faccessat2": "filename", "readlink": "path", "readlinkat": "pathname", "open": "filename", "newstat": "filename",
+    "newlstat": "filename",
 }  # fmt: skip
 """The system calls by which programs look up a process in /proc, with the name of their path argument."""
+_OPENS = ("openat", "open")
 _SOCKET_TABLES = " || ".join(f'filename.ustring ~ "/proc*/net/{name}"' for name in ("tcp", "tcp6", "udp", "udp6", "unix"))
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
@@ -90,8 +92,8 @@ class CallWarnings:
 
     def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
         """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""
-        tables = [("openat", 'filename.ustring == "/proc/locks"', "file locks")]
-        tables += [("openat", _SOCKET_TABLES, "sockets"), ("socket", _SOCK_DIAG, "sockets")] * sockets
+        tables = [(call, 'filename.ustring == "/proc/locks"', "file locks") for call in _OPENS]
+        tables += [*((call, _SOCKET_TABLES, "sockets") for call in _OPENS), ("socket", _SOCK_DIAG, "sockets")] * sockets
         for call, condition, what in tables:
             warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
             with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
