@@ -138,13 +138,16 @@ def test_death_of_the_agent_of_a_guest_without_deputy(lab: LabUnderTest, job: Jo
 
 
 def _of_home(lab: LabUnderTest, *arguments: str, module: str = "mig.agent.main") -> list[int]:
-    """Helpers that live at home and were started with these arguments; agents, and who looks after what they have left."""
-    found = []
-    for line in lab.run(HOME, ["ps", "-eo", "pid,args"]).stdout.splitlines():
-        pid, _, command = line.strip().partition(" ")
+    """Helpers that live at home and were started with these arguments; agents, and who looks after what they have left.
+
+    Their children do not count: one that is about to become the relay or another helper still has its parent's command line.
+    """
+    parents = {}
+    for line in lab.run(HOME, ["ps", "-eo", "pid=,ppid=,args="]).stdout.splitlines():
+        pid, parent, command = line.split(maxsplit=2)
         if f"-m {module}" in command and f" {' '.join(arguments)}".rstrip() + " " in f"{command} ":
-            found.append(int(pid))
-    return found
+            parents[int(pid)] = int(parent)
+    return [pid for pid, parent in parents.items() if parent not in parents]
 
 
 HOLDER = """
