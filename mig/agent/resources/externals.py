@@ -271,7 +271,8 @@ class Externals:
         """
         missed = [dies for i, dies in self.unaware.items() if isinstance(end := self._ends.get(i), HomeOutput) and end.has_overrun]
         if missed and not any(missed):
-            warn("the reader of its pipe has exited without the rest of its output; at home a write would have failed (EPIPE)")
+            what = "the reader of its pipe has exited without the rest of its output; at home a write would have failed (EPIPE)"
+            warn(f"{what}; if that output was needed, check the reader and run it again")
         return any(missed)
 
     def record_offsets(self) -> None:
