@@ -105,6 +105,7 @@ class NodeInfo(Mapped):
     patience: float = 1.0  # its timeout scale factor (mig.timeouts)
     serves: str = ""  # its part in service addresses (omdiscd.services.plan)
     diskless: bool = False  # it forgets its stored state at a reboot, so it is neither a guard nor a witness
+    starts: bool = False  # it can start a job by exec (mig.migration.starter)
 
 
 @record()

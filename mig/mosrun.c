@@ -3,7 +3,8 @@
  * interpreter.
  *
  * In every other case it executes "mosrun.py" beside this program, which starts over from the beginning: other options, no
- * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So all messages come from there, except that for Ctrl-C.
+ * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So all messages come from there, except those for Ctrl-C
+ * and for a failed start by exec (mosrun_start.c).
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -18,6 +19,8 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "mosrun.h"
+
 #define SWITCHES "bhLSq"
 #define CELL "mig-cell\n" /* mig.paths.CELL */
 #define READY "\5READY\13Socket-Type\0\0\0\6DEALER\10Identity\0\0\0\0"
@@ -30,6 +33,7 @@ struct options {
 	char switches[64];
 	char place;        /* 'N', 'j' or 0 */
 	const char *names; /* the value of that option */
+	int link;          /* the descriptor that offers a start by exec, or -1 */
 };
 
 static unsigned char buffer[1 << 16];
@@ -106,6 +110,15 @@ static unsigned char *flag(unsigned char *at, const char *name, int on)
 	return at;
 }
 
+static unsigned char *number(unsigned char *at, const char *name, int value)
+{
+	at = word(at, name);
+	*at++ = 0xd2;
+	for (int shift = 24; shift >= 0; shift -= 8)
+		*at++ = (unsigned)value >> shift;
+	return at;
+}
+
 /* Append the flag for -N or -j. Returns NULL if a name is empty or too long, or if there are too many. */
 static unsigned char *placement(unsigned char *at, const struct options *o)
 {
@@ -143,17 +156,14 @@ static size_t ask(unsigned char *out, const struct options *o, char **command)
 	int shell = strlen(name) >= 2 && !strcmp(name + strlen(name) - 2, "sh");
 	char program[32];
 	unsigned char *at = out, *length;
-	unsigned pid = (unsigned)getpid();
 
 	*at++ = 0;
 	length = at++;
-	*at++ = 0x86;
+	*at++ = 0x87;
 	at = word(at, "v"), *at++ = 1;
 	at = word(at, "id"), *at++ = 1;
 	at = word(word(at, "op"), "job");
-	at = word(at, "pid"), *at++ = 0xce;
-	for (int shift = 24; shift >= 0; shift -= 8)
-		*at++ = pid >> shift;
+	at = number(number(at, "pid", getpid()), "link", o->link);
 	snprintf(program, sizeof program, command[1] ? "%.15s %.15s" : "%.15s", name, command[1]);
 	at = word(word(at, "program"), shell ? "" : program);
 	at = word(at, "flags");
@@ -246,13 +256,17 @@ int main(int argc, char **argv)
 
 	if (!i || in_cell() || !find(argv[i], program, sizeof program))
 		leave_it(argv);
-	if (!sigaction(SIGINT, NULL, &old) && old.sa_handler != SIG_IGN)
-		sigaction(SIGINT, &act, NULL);
-	if (!register_job(&o, argv + i, o.place || strchr(o.switches, 'b') ? -1 : SOON))
-		leave_it(argv);
-	sigaction(SIGINT, &old, NULL);
+	int is_placed = o.place || strchr(o.switches, 'b');
 	if (!strchr(o.switches, 'h')) /* as tools/omtools/mosrun.py has it */
 		setenv("UV_USE_IO_URING", "0", 0);
+	o.link = is_placed ? offer_start(program, argv + i) : -1;
+	if (!sigaction(SIGINT, NULL, &old) && old.sa_handler != SIG_IGN)
+		sigaction(SIGINT, &act, NULL);
+	if (!register_job(&o, argv + i, is_placed ? -1 : SOON))
+		leave_it(argv);
+	sigaction(SIGINT, &old, NULL);
+	if (o.link >= 0)
+		await_start(o.link, program, argv + i);
 	execv(program, argv + i);
 	if (errno == ENOEXEC) { /* a script without #!: a shell runs it, as execvp(3) and every shell do */
 		argv[i] = program;

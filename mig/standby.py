@@ -72,7 +72,7 @@ class Standby:
         self._sock = socket.socket(fileno=int(given[OPTION])) if OPTION in given else None
         if self._sock is not None:
             self._sock.set_inheritable(False)
-        self._own = _descriptors() - {int(given[option]) for option in of_guest}
+        self._own = _descriptors() - {int(given[option]) for option in of_guest if option in given}
 
     @property
     def is_offered(self) -> bool:

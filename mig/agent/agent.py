@@ -61,8 +61,8 @@ _LAST_MESSAGES_S = 0.05
 class Agent:
     """The home agent of process ``pid``.  Each part gets the parts that are created before it, and callbacks for the rest."""
 
-    def __init__(self, pid: int, node: NodeInfo) -> None:
-        self.guest: HomeGuest = HomeGuest(pid, node, self._execute, lambda: self.checkpoints.exist, self._obey)
+    def __init__(self, pid: int, node: NodeInfo, starter: socket.socket | None = None) -> None:
+        self.guest: HomeGuest = HomeGuest(pid, node, self._execute, lambda: self.checkpoints.exist, self._obey, starter)
         g = self.guest
         self.keepers = Keepers(g, lambda k: self.moves.on_connect(k), self._on_keeper_message, self._on_keeper_closed, self._on_service)
         self.deputy = DeputyHandle(

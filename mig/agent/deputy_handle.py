@@ -12,7 +12,7 @@ import stat
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from mig import timeouts
+from mig import paths, timeouts
 from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.move import held_memory
@@ -24,7 +24,7 @@ from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
 from mig.messages.children import ChildSignal
-from mig.migration import robust_locks
+from mig.migration import robust_locks, starter
 from mig.model import ProcessId
 from mig.network import sockets
 
@@ -106,6 +106,12 @@ class DeputyHandle:
         except ProcessLookupError:
             self.on_death()
         self._on_originals_gone()
+
+    def replace_starter(self, link: socket.socket) -> None:
+        """After the commit of a start by exec, have the ``mosrun`` behind ``link`` become the deputy."""
+        with open(paths.libexec() / "deputy", "rb", buffering=0) as program, contextlib.suppress(ConnectionError):  # it was killed
+            socket.send_fds(link, [starter.DEPUTY], [program.fileno()])  # atomic: a packet
+        self.adopt(Deputy(self.pid, link.dup(), -1))
 
     async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
         """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -27,16 +28,17 @@ class HomeGuest:
     """The state that all parts of one agent share.  Parts read its fields, and change them only through its methods.
 
     ``execute`` carries out an instruction of the life cycle, ``has_checkpoint`` tells whether one exists, and ``obey`` handles an order
-    from omdiscd.
+    from omdiscd. ``starter`` is the link to a ``mosrun`` that waits for a start by exec (:mod:`mig.migration.starter`).
     """
 
     def __init__(
-        self, pid: int, node: NodeInfo, execute: Callable[[Instruction], None], has_checkpoint: Callable[[], bool], obey: Order
-    ) -> None:
-        self.node, self._execute, self._has_checkpoint = node, execute, has_checkpoint
+        self, pid: int, node: NodeInfo, execute: Callable[[Instruction], None], has_checkpoint: Callable[[], bool], obey: Order,
+        starter: socket.socket | None = None,
+    ) -> None:  # fmt: skip
+        self.node, self._execute, self._has_checkpoint, self.starter = node, execute, has_checkpoint, starter
         self.who = pidfd.identity(pid)
         """The process at home: the original, later the deputy, and its successor if other processes outlive the root."""
-        self.facts = f = gather(pid)
+        self.facts = f = gather(pid, at_exec=starter is not None)
         """The facts of the process as it left home."""
         self.life = Life()
         self.tasks = Tasks(self.report_error)

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import os
+import socket
 import sys
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING
@@ -17,6 +18,7 @@ from mig import eventloop, faults, logs, paths, process_names, spawn
 from mig.errors import MigError
 from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
+from mig.migration import starter
 from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
 from mig.pids import registry
@@ -40,19 +42,19 @@ async def _dismiss_later(work: Awaitable[None]) -> None:
         spawn.dismiss()
 
 
-def _serve(pid: int, parked: FileServerLink | None, *, may_stand_by: bool) -> FileServerLink | None:
-    """Be the agent of process ``pid``. Return its file server if another guest may follow."""
+def _serve(pid: int, link: socket.socket | None, parked: FileServerLink | None, *, may_stand_by: bool) -> FileServerLink | None:
+    """Be the agent of process ``pid``. Return its file server if another guest may follow. ``link``: see :class:`HomeGuest`."""
     from mig.agent.agent import Agent
     from mig.agent.move.crash_recovery import recover, unfinished_moves
 
     logs.to_stderr(who=f"agent {pid}")
     logs.about("")
-    spawn.prefork(*(["mig.agent.fileserver"] if parked is None else []), *_FIRST_MOVE)
+    spawn.prefork(*(["mig.agent.fileserver"] if parked is None else []), *(_FIRST_MOVE if link is None else ()))
     for unfinished in unfinished_moves(pid):
         eventloop.run(recover(unfinished))  # an earlier agent died in the middle of this move
     with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
         links.start()  # it initializes OpenSSL while the process is inspected
-    agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])))
+    agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])), link)
     eventloop.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
     return agent.resources.parked
 
@@ -61,7 +63,8 @@ def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
     """Serve the first guest, and after it those that omdiscd hands over."""
     parked = None
     while given is not None:
-        parked = _serve(int(given["--pid"]), parked, may_stand_by=standby.is_offered)
+        with socket.socket(fileno=int(given[starter.OPTION])) if starter.OPTION in given else contextlib.nullcontext() as link:
+            parked = _serve(int(given["--pid"]), link, parked, may_stand_by=standby.is_offered)
         if parked is None or (relay := links.lend()) is None:
             break
         control = parked.control.fileno()
@@ -86,7 +89,7 @@ def main() -> int:
             logs.about(move)
             return LOST_STATUS if eventloop.run(recover(move)) == "ended" else 0
         priority.ordinary()
-        _serve_all(given, Standby(given))
+        _serve_all(given, Standby(given, starter.OPTION))
     except MigError as e:
         print("\n".join(e.lines()), file=sys.stderr)
         return e.exit_code

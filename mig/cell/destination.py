@@ -24,6 +24,7 @@ from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
+from mig.cell.namespaces import launch
 from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources import databases
@@ -57,6 +58,7 @@ from mig.kernel.cgroup_limits import Limits
 from mig.messages import home, pager
 from mig.messages.message import read
 from mig.messages.migration import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready, Taken
+from mig.messages.start import Start
 from mig.messages.units import Cgroups
 from mig.migration import workdir
 from mig.migration.journal import RUNNING
@@ -155,7 +157,7 @@ class DestinationKeeper(KeeperBase):
             self._prepared = PreparedCell(
                 self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
                 network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids, placeholders=placeholders,
-                view=self._view,
+                view=self._view, starts=self.request.start is not None,
             )  # fmt: skip
         self.relatives.prepare(self.prepared.cell)
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
@@ -232,7 +234,7 @@ class DestinationKeeper(KeeperBase):
 
     async def _receive_guest(self) -> None:
         """Report the cell as prepared, restore the guest up to the barrier, and resume it when the source sends GO."""
-        cell = self.prepared.cell
+        cell, start = self.prepared.cell, self.request.start
         if self.mode == "remote" and self.facts.semaphores:
             tmpfs = f"/proc/{cell.init_pid}/root{paths.CELL_SHM}"
             cell.guest_cgroup = self.semaphores.make_placeholders(len(self.facts.semaphores), tmpfs, cell.guest_cgroup)
@@ -243,40 +245,13 @@ class DestinationKeeper(KeeperBase):
         prepared = Prepared(
             took_ms=round(self.prepared.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
-            pins=True, shm=True,
+            pins=True, shm=True, starts=start is not None,
         )  # fmt: skip
         tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
         await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
-        img = str(self.work / "img")
-        self._warm_up(img)
-        helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
-        root = View(*cell.sandbox_fds[:2]).path if self._view >= 0 else f"/proc/{cell.init_pid}/root"
-        head = self._expect(await self._before_images(root, in_cell), Images)
-        if head.connections != cell.connections:
-            raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
-        t0 = time.monotonic()
-        priority.group_high(in_cell)
-        await receive_images(self.conn, head.files, img)
-        t1 = time.monotonic()
-        await self._validate_images()
-        t2 = time.monotonic()
-        if self.prepared.needs_lookup:
-            self.prepared.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
-        await reach(Fault.BEFORE_RESTORE)
-        rest = {int(k): bytes(v) for k, v in head.rest.items()}
-        self.settings = Settings.from_wire(head.settings)
-        if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
-            images.no_huge_pages(self.work / "img")
-        locks = await self._home_locks()
-        alternatives = self.proxies.settle(rest, await self._busy_outputs())
-        if self._internal is not None:
-            self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
-            self._internal.pin()
-        marks = await self._shared_positions(img) if self.facts.shared_files else {}
-        shared = self.shared.whole(head.shared) | self.semaphores.for_restore()
-        await cell.restore(alternatives, lazy=lazy, shared=shared, same_mapped=head.same_mapped)
-        self.shared.close()
+        helpers = procfs.tree(os.getpid())
+        head, locks, marks, ready = await (self._restore() if start is None else self._launch(start))
         if self.prepared.files is not None:
             self.prepared.files.hold()
         await self.memory.restored()
@@ -289,7 +264,7 @@ class DestinationKeeper(KeeperBase):
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
-        await self._send(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
+        await self._send(ready)
         # While the source commits: steps that cannot fail unless the connection to home does.
         self._home_cgroups.restored(cell.restored)
         self.settings.apply(self.guest.pids(), at_home=self.home.id == self.node.id, trusted=self.agreed.root_allowed)
@@ -331,6 +306,49 @@ class DestinationKeeper(KeeperBase):
         locks.close()
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
+
+    async def _restore(self) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:
+        """Receive the images and restore them. Return their header, the guest's locks and shared files, and the report for the source."""
+        cell, img = self.prepared.cell, str(self.work / "img")
+        self._warm_up(img)
+        in_cell = cell.processes()
+        root = View(*cell.sandbox_fds[:2]).path if self._view >= 0 else f"/proc/{cell.init_pid}/root"
+        head = self._expect(await self._before_images(root, in_cell), Images)
+        if head.connections != cell.connections:
+            raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
+        t0 = time.monotonic()
+        priority.group_high(in_cell)
+        await receive_images(self.conn, head.files, img)
+        t1 = time.monotonic()
+        await self._validate_images()
+        t2 = time.monotonic()
+        if self.prepared.needs_lookup:
+            self.prepared.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
+        await reach(Fault.BEFORE_RESTORE)
+        rest = {int(k): bytes(v) for k, v in head.rest.items()}
+        self.settings = Settings.from_wire(head.settings)
+        if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
+            images.no_huge_pages(self.work / "img")
+        locks = await self._home_locks()
+        alternatives = self.proxies.settle(rest, await self._busy_outputs())
+        if self._internal is not None:
+            self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
+            self._internal.pin()
+        marks = await self._shared_positions(img) if self.facts.shared_files else {}
+        shared = self.shared.whole(head.shared) | self.semaphores.for_restore()
+        await cell.restore(alternatives, lazy=lazy, shared=shared, same_mapped=head.same_mapped)
+        self.shared.close()
+        return head, locks, marks, Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1))
+
+    async def _launch(self, start: Start) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:
+        """Start the guest by exec, and return the same as :meth:`_restore`."""
+        if reasons := launch.objections(start, self.facts) if self.home.id != self.node.id else ["it is at home"]:
+            raise MigError(f"{self.node.name} does not start what it was sent: it is not what was agreed", reasons=reasons)
+        priority.group_high(self.prepared.cell.processes())
+        await reach(Fault.BEFORE_RESTORE)
+        self.settings = Settings.from_wire(start.settings)
+        await self.prepared.cell.launch(start, self.withheld.without(self.facts.groups or ()))
+        return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
 
     def _is_freezing(self) -> bool:
         return self.held or self.row.state == "moving" or self.prepared.cell.guest_cgroup.is_freeze_requested()

@@ -62,12 +62,13 @@ class PreparedCell:
         pids: tuple[PidRange, int] | None = None,
         placeholders: Placeholders | None = None,
         view: int = -1,
+        starts: bool = False,
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
         ``files`` are the connections to home's file server (mode ``remote``) or a parked mount, and ``used`` is what to prefetch
-        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids``, ``placeholders`` and
-        ``view``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
+        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids``, ``placeholders``,
+        ``view`` and ``starts``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
         self.root = ""
@@ -94,7 +95,7 @@ class PreparedCell:
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
             cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
-            placeholders=placeholders, view=view,
+            placeholders=placeholders, view=view, starts=starts,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

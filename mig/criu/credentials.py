@@ -39,6 +39,11 @@ class Withheld:
             creds.groups[:] = [g for g in groups if g not in self.gids]
             images.write_entries(path, magic, [core])
 
+    def without(self, groups: Collection[int]) -> list[int]:
+        """Return the groups that a guest keeps which starts here with ``groups``."""
+        self._all = sorted(groups)
+        return [g for g in self._all if g not in self.gids]
+
     def give_back(self, img_dir: str | os.PathLike[str]) -> None:
         """Add the withheld groups back to the images of a guest that is leaving."""
         if not self.gids:

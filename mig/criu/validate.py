@@ -204,7 +204,7 @@ class _Validator:
                 name = images.name_of(e.reg.name)
                 if e.reg.flags & _AT_OPEN:
                     self._reject(f"{name}: to be made or emptied when it is opened")
-                if why := _foreign(name, e.reg.flags, pids):
+                if why := foreign(name, e.reg.flags, pids):
                     self._reject(f"{name}: {why}")
                 if e.reg.id in exes and e.reg.mode & _SET_ID:
                     self._reject(f"it executes {name}, which is set-user-id or set-group-id")
@@ -276,7 +276,7 @@ def _misnamed(usk: Any) -> str:
         return "set-user-id or set-group-id"
     name = _plain(os.path.join(images.name_of(usk.name_dir) or "/", os.fsdecode(raw)))
     top = name.split("/")[1:2]
-    return "a name of this node" if top in (["proc"], ["dev"]) and not name.startswith("/dev/shm/") else _foreign(name, 0, set())
+    return "a name of this node" if top in (["proc"], ["dev"]) and not name.startswith("/dev/shm/") else foreign(name, 0, set())
 
 
 def _plain(name: str) -> str:
@@ -284,7 +284,7 @@ def _plain(name: str) -> str:
     return "/" * name.startswith("/") + "/".join(part for part in name.split("/") if part not in ("", "."))
 
 
-def _foreign(name: str, flags: int, pids: set[int]) -> str:
+def foreign(name: str, flags: int, pids: set[int]) -> str:
     """Return why a path refers to something of this node instead of to home's files, or "" if it does not.
 
     On a host only /dev, /proc and /.cell are local (:mod:`mig.cell.namespaces.mounts`). A symlink among home's files can lead into /proc

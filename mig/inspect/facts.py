@@ -40,7 +40,7 @@ _PAUSE_S = 0.001
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
     asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
-    orphans: Callable[[], list[int]] = list, semaphores: Collection[str] = (), arrived: Arrived | None = None,
+    orphans: Callable[[], list[int]] = list, semaphores: Collection[str] = (), arrived: Arrived | None = None, at_exec: bool = False,
 ) -> ProcessFacts:  # fmt: skip
     """Return the facts of ``pid`` (in our PID namespace) and its descendants, including every reason against moving them.
 
@@ -57,14 +57,16 @@ def gather(
     * ``orphans`` returns the processes of a guest whose parents have exited. They and their descendants count as members of the tree.
     * ``semaphores``: the keys of those that a guest has shared with processes at home since its first move.
     * ``arrived``: a guest's sandbox and namespaces as they were restored. Without it they are not examined.
+    * ``at_exec``: the process is about to call exec, so its memory and its close-on-exec descriptors do not count.
 
     Raises ``ProcessLookupError`` if there is no such process.
     """
     for n in range(1 if frozen else _MAX_INSPECTIONS):
         time.sleep(n * _PAUSE_S)
         facts = _inspect(
-            pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans, semaphores, arrived
-        )
+            pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans, semaphores, arrived,
+            at_exec,
+        )  # fmt: skip
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -73,10 +75,10 @@ def gather(
 
 def _inspect(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
-    other_mounts: Collection[int], orphans: Callable[[], list[int]], semaphores: Collection[str], arrived: Arrived | None,
+    other_mounts: Collection[int], orphans: Callable[[], list[int]], semaphores: Collection[str], arrived: Arrived | None, at_exec: bool,
 ) -> ProcessFacts:  # fmt: skip
     before = procfs.tree(pid, adopted := orphans())
-    scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network)
+    scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network, at_exec)
     scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
     scene = dataclasses.replace(scene, semaphores=_semaphores(scene, semaphores))
     outer, status = list(seen), list(seen.values())
@@ -118,7 +120,7 @@ def _inspect(
         privileges=[f"{m.comm} ({m.pid}): {what}" for m, r in zip(scene.members, each, strict=True) for what in rights.words(r)],
         terminals=count(scene),
         semaphores=sorted(semaphore_files.key(*place) for place in scene.semaphores),
-        uses="" if guest or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
+        uses="" if guest or at_exec or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=sentences(found.obstacles) + cannot_move(scene),
@@ -163,7 +165,7 @@ def _sandbox(
 
 def _scene(
     pid: int, orphans: list[int], guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int,
-    homes_network: bool,
+    homes_network: bool, at_exec: bool,
 ) -> tuple[TreeSnapshot, dict[int, procfs.Status]]:  # fmt: skip
     """Return the snapshot of the tree, and each member's status by its PID in our namespace."""
     members = []
@@ -173,7 +175,7 @@ def _scene(
         for p in [pid] if pid == 1 else procfs.tree(pid, orphans):  # init never moves, and its tree is the whole machine
             try:
                 status = procfs.status(p)
-                m = process.member(p, status, guest=guest, diag=diag)
+                m = process.member(p, status, guest=guest, diag=diag, at_exec=at_exec)
             except ProcessLookupError:
                 if p == pid:
                     raise  # a child may end while we look, the root may not

@@ -35,8 +35,8 @@ OUR_MODULES = {
 }
 
 
-def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
-    """Inspect the process ``pid`` (in our PID namespace). Raises ``ProcessLookupError`` if it has exited."""
+def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag, at_exec: bool = False) -> Member:
+    """Inspect the process ``pid`` (in our PID namespace), with ``at_exec`` only for what an exec leaves. Raises ``ProcessLookupError``."""
     st = procfs.stat(pid)
 
     def inner(key: str, outer: int) -> int:
@@ -58,13 +58,14 @@ def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDi
     if st.is_kernel_thread or st.state in "ZX" or pid == 1:
         return base
     try:
-        return _inside(base, pid, st.ppid, status, guest=guest, diag=diag)
+        return _inside(base, pid, st.ppid, guest=guest, diag=diag, at_exec=at_exec)
     except PermissionError:
         # root too may look only into processes that have no capability which it lacks itself
         return Member(**{**vars(base), "hidden": True})
 
 
-def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
+def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.UnixDiag, at_exec: bool) -> Member:
+    descriptors = [d for d in procfs.descriptors(pid).values() if not (at_exec and d.cloexec)]
     exe, ghost, bits, set_id = _program(pid)
     cwd, cwd_set_id = _directory(pid)
     return Member(
@@ -79,8 +80,8 @@ def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: 
             "exe_set_id": set_id,
             "cwd": cwd,
             "cwd_set_id": cwd_set_id,
-            "files": tuple(f for d in procfs.descriptors(pid).values() if (f := open_file(pid, d, diag, guest=guest)) is not None),
-            "mappings": tuple(_mappings(pid)),
+            "files": tuple(f for d in descriptors if (f := open_file(pid, d, diag, guest=guest)) is not None),
+            "mappings": () if at_exec else tuple(_mappings(pid)),
         }
     )
 

@@ -11,7 +11,8 @@ from mig.sandbox import confinement
 
 HARMLESS = 1 << 35
 """The capabilities that do not count as privileges: CAP_WAKE_ALARM, which systemd grants to every process of a local login."""
-_ORDINARY = {os.SCHED_OTHER, os.SCHED_BATCH, os.SCHED_IDLE}
+ORDINARY = {os.SCHED_OTHER, os.SCHED_BATCH, os.SCHED_IDLE}
+"""The scheduling classes that need no privilege."""
 _SETS = ("CapInh", "CapPrm", "CapEff", "CapAmb")
 _NAMES = (
     "chown dac_override dac_read_search fowner fsetid kill setgid setuid setpcap linux_immutable net_bind_service net_broadcast net_admin "
@@ -32,7 +33,7 @@ def of(pid: int, status: procfs.Status) -> Rights:
     try:
         out.nice = min(0, procfs.stat(pid).nice)
         out.oom_score_adj = min(0, procfs.oom_score_adj(pid))
-        out.policies = sorted({os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK} - _ORDINARY)
+        out.policies = sorted({os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK} - ORDINARY)
     except (ProcessLookupError, PermissionError):
         pass  # it has ended; or it may not be looked into, which is a reason already
     return out

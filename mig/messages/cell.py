@@ -45,7 +45,7 @@ class Terminal(Message, op="tty", by="the cell"):
 
 @record(frozen=True, kw_only=True)
 class Worker(Message, op="worker", by="the cell"):
-    """The CRIU worker is ready for the restore."""
+    """The CRIU worker is ready for the restore, or another process for ``launch``."""
 
     pid: int
     """The worker's PID in the cell."""
@@ -109,6 +109,11 @@ class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)
     """Names of the images that lack shared memory. The files with that memory are attached in this order."""
     same_mapped: bool | None = None
     """Whether the files opened for ``open`` may be used."""
+
+
+@record(frozen=True, kw_only=True)
+class Launch(Message, op="launch", by="the keeper", answered=(Barrier, Failed)):
+    """Start the guest by exec instead. Its description is attached (``mig.cell.namespaces.launch``)."""
 
 
 @record(frozen=True, kw_only=True)

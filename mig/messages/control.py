@@ -404,6 +404,8 @@ class Job(Message, op="job", by="mosrun", answered=(Placed,)):
     """The program's name and first argument, by which its user recognizes the job."""
     nested: bool = False
     """Whether the process belongs to a guest. It is then moved before the reply."""
+    link: int = -1
+    """The descriptor with which the process offers a start by exec (``mig.migration.starter``)."""
 
 
 class Locked(TypedDict):

@@ -39,7 +39,7 @@ class Message:
         for name, key, _ in fields(type(self)):
             value = getattr(self, name)
             if value is not None:
-                if type(value) is list and value and isinstance(value[0], Mapped):
+                if type(value) is list and value and isinstance(value[0], (Mapped, Message)):
                     value = [item.to_map() for item in value]
                 m[key] = value.to_map() if isinstance(value, (Mapped, Message)) else value
         return m
@@ -108,7 +108,7 @@ def _convert(kind: Any, value: Any) -> Any:
         return tuple(_convert(k, v) for k, v in zip(of, value, strict=True))
     if issubclass(origin, Mapped) or (issubclass(origin, Message) and isinstance(value, dict)):
         return origin.from_map(value)
-    if origin is list and isinstance(value, list) and isinstance(of[0], type) and issubclass(of[0], Mapped):
+    if origin is list and isinstance(value, list) and isinstance(of[0], type) and issubclass(of[0], (Mapped, Message)):
         return [of[0].from_map(item) for item in value]
     if origin is float and type(value) is int:
         return float(value)

@@ -13,6 +13,7 @@ from typing import Any
 from mig.errors import ErrorMap
 from mig.kernel.cgroup_limits import Limits
 from mig.messages.message import Message
+from mig.messages.start import Start
 from mig.model import Mapped, NodeInfo, ProcessFacts
 from mig.records import record
 
@@ -62,6 +63,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """The device number that the guest's files have there; 0: home's own."""
     shm: bool = False
     """Whether the guest has home's /dev/shm there."""
+    starts: bool = False
+    """Whether the destination executes the program in ``prepare``. It then sends ``ready`` without waiting for images."""
 
 
 @record(frozen=True, kw_only=True)
@@ -211,6 +214,8 @@ class SourcesPart(Message, op="prepare", by="the source"):
     """The parts of mapped files that the process uses, to be prefetched (``mig.homefs.client.prefetch.Pieces``)."""
     memory_source: dict[str, Any] = field(default_factory=dict, metadata={"key": "memory"})
     """A ``MemorySource`` as a map; empty if the images contain all memory."""
+    start: Start | None = None
+    """The program to execute, if the process has not begun to run it. No images follow then."""
 
 
 @record(frozen=True, kw_only=True)

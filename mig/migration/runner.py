@@ -55,7 +55,7 @@ class Result:
     def times(self) -> MoveResult:
         """Return the pause and the step durations in milliseconds, for the report of the move."""
         steps = {step: round(s * 1e3, 1) for step, s in self.spent.items()}
-        return {"pause_ms": round((self.ended_at - self.frozen_at) * 1e3, 1), "steps": steps}
+        return {"pause_ms": round((self.ended_at - self.frozen_at) * 1e3, 1) if self.frozen_at else 0.0, "steps": steps}
 
 
 _BEFORE = {m.Step.FREEZE: Fault.BEFORE_FREEZE}

@@ -20,6 +20,7 @@ from mig.errors import MoveFailed
 from mig.kernel.fullio import write_all
 from mig.messages.migration import KeepersRequest
 from mig.messages.standby import Wake
+from mig.migration.starter import OPTION as STARTER_OPTION
 from mig.model import NodeInfo
 from omdiscd.guests.forkserver import ForkServer
 from omdiscd.guests.idle import IdleHelpers
@@ -62,18 +63,19 @@ class Spawner:
             await tell()
             await self.fork_server.wait()
 
-    async def agent(self, pid: int, tell: Tell = nothing, key: str = "") -> Link:
+    async def agent(self, pid: int, tell: Tell = nothing, key: str = "", starter: socket.socket | None = None) -> Link:
         """Return the connection to the agent of process ``pid``, starting one if needed. Raises :class:`MoveFailed` if it does not
         start.
 
-        ``tell`` is as in :meth:`ready`. ``key``: see :func:`mig.standby.agent_key`.
+        ``tell`` is as in :meth:`ready`. ``key``: see :func:`mig.standby.agent_key`. ``starter``: see :mod:`mig.migration.starter`.
         """
         if link := self._guests.agent(pid):
             return link
         await self.ready(tell)
         logfile = paths.LOGS / f"agent-{pid}.log"
         options = {"--pid": str(pid)} | ({standby.KEY: key} if key else {})
-        child = self._agents[pid] = self._wake_or_start("mig.agent.main", options, {}, logfile, key, may_stay=bool(key))
+        fds = {} if starter is None else {STARTER_OPTION: starter.fileno()}
+        child = self._agents[pid] = self._wake_or_start("mig.agent.main", options, fds, logfile, key, may_stay=bool(key))
         with contextlib.suppress(TimeoutError):
             if link := await progress.of(self._wait_for_agent(pid, child), lambda: progress.used(child), timeouts.HELPER()):
                 return link

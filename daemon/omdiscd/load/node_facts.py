@@ -34,7 +34,7 @@ class Facts:
         self.info = info
         can = cpu_features.here()
         info.kernel, info.cpu, info.can = platform.release(), cpu(), can.text if can else ""
-        info.diskless = paths.DISKLESS.exists()
+        info.diskless, info.starts = paths.DISKLESS.exists(), True
         self.look()
 
     async def run(self) -> None:

@@ -10,14 +10,16 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import field
 from typing import Any
 
 from mig import paths, timeouts
+from mig.deputy.link import MAX_PACKET, exit_packet
 from mig.errors import CannotMove, MigError, OutcomeUnknown
 from mig.kernel import hierarchies
 from mig.kernel.cgroup import Cgroup
+from mig.migration import starter
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import record
 from mig.tasks import beat
@@ -30,6 +32,7 @@ from omdiscd.moves.mover import STARTING, Mover
 log = logging.getLogger(__name__)
 
 _UNSAVED_S = 2.0
+_CHOSEN = "mosrun chose its node"
 
 
 @record()
@@ -162,13 +165,38 @@ class Jobs:
 
     # -- starting elsewhere -------------------------------------------------------------------------------------------------------
 
-    async def hold(self, job: Job, to: NodeInfo) -> None:
-        """Attach a holder that freezes ``job`` at its exec, and return when the job may exec. The job then moves to ``to`` in the
-        background.
+    async def start(self, job: Job, to: NodeInfo, offer: int = -1) -> None:
+        """Start ``job`` on ``to`` in the background, and return when its ``mosrun`` may go on.
 
-        Raises :class:`CannotMove`, leaving the job untouched, if the holder cannot attach.
+        That is a start by exec if ``mosrun`` offers it with the descriptor ``offer``, and else a move before the first instruction.
+        Raises :class:`CannotMove`, leaving the job untouched.
         """
         await self.spawner.ready()
+        link = starter.take_link(job.pid, offer) if offer >= 0 and to.starts and not job.save_s else None
+        task = asyncio.ensure_future(await self._hold(job, to) if link is None else self._start_by_exec(job, to, link))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _start_by_exec(self, job: Job, to: NodeInfo, link: socket.socket) -> None:
+        with link:
+            try:
+                await self.mover.move(self.mover.subject(job.pid), to, reason=_CHOSEN, starter=link)
+                log.info("job %d (%s) started on %s", job.pid, job.comm, to.name)
+            except OutcomeUnknown as e:
+                log.error("job %d: %s", job.pid, e)  # its agent resolves that
+            except (MigError, OSError) as e:
+                if await _release(link):
+                    self._report_at_home(job, to, e)
+                else:
+                    log.warning("job %d has ended during its start: %s", job.pid, e)
+
+    def _report_at_home(self, job: Job, to: NodeInfo, e: MigError | OSError) -> None:
+        log.warning("job %d starts at home: %s", job.pid, e)
+        reasons = "; ".join(getattr(e, "reasons", []))
+        self.events.add("job", pid=job.pid, home=self._me().name, to=to.name, outcome="starts at home", reason=reasons or str(e))
+
+    async def _hold(self, job: Job, to: NodeInfo) -> Awaitable[None]:
+        """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then."""
         group = hierarchies.captured(job.pid)
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
@@ -184,9 +212,7 @@ class Jobs:
                 os.kill(child, signal.SIGKILL)  # it has not ended, so the pid is its own; the kernel detaches it from the job
             await asyncio.to_thread(release, Cgroup(group))
             raise
-        task = asyncio.ensure_future(self._send_away(job, to, Cgroup(group), child, reader, writer))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        return self._send_away(job, to, Cgroup(group), child, reader, writer)
 
     async def _send_away(
         self, job: Job, to: NodeInfo, group: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -209,16 +235,14 @@ class Jobs:
                     hand_over()
 
             subject = self.mover.subject(job.pid)
-            await self.mover.move(subject, to, reason="mosrun chose its node", frozen=str(group.path), progress=taken_over)
+            await self.mover.move(subject, to, reason=_CHOSEN, frozen=str(group.path), progress=taken_over)
             hand_over()
             log.info("job %d (%s) started on %s", job.pid, subject.comm, to.name)
         except OutcomeUnknown as e:
             hand_over()  # it must stay frozen: its copy may run
             log.error("job %d: %s", job.pid, e)
         except (MigError, OSError) as e:
-            log.warning("job %d starts at home: %s", job.pid, e)
-            reasons = "; ".join(getattr(e, "reasons", []))
-            self.events.add("job", pid=job.pid, home=self._me().name, to=to.name, outcome="starts at home", reason=reasons or str(e))
+            self._report_at_home(job, to, e)
             if holder in self.spawner.pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(holder, signal.SIGKILL)
@@ -226,6 +250,20 @@ class Jobs:
         finally:
             self._held.discard(job.pid)
             writer.close()
+
+
+async def _release(link: socket.socket) -> bool:
+    """Tell the ``mosrun`` behind ``link`` that its start has failed, and return whether it runs the program here instead of dying."""
+    try:
+        link.send(exit_packet(signal.SIGKILL))  # atomic: a packet; a process that has become the deputy understands it too
+        async with asyncio.timeout(timeouts.LOCAL()):
+            while (packet := await asyncio.get_running_loop().sock_recv(link, MAX_PACKET)) not in (b"", starter.RUNS_HERE):
+                pass  # its arguments, if no agent has read them
+        return bool(packet)
+    except TimeoutError:
+        return True  # it is stopped
+    except ConnectionError:
+        return False
 
 
 async def _expect(reader: asyncio.StreamReader, letter: bytes, timeout: float) -> None:

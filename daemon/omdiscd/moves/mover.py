@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import random
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -316,12 +317,13 @@ class Mover:
         store: bool = False,
         saves: bool = False,
         by_hand: bool = False,
+        starter: socket.socket | None = None,
     ) -> MoveResult:
         """Move process ``s`` to node ``to``, within ``timeout`` seconds if given, and return the agent's result.
 
         ``frozen`` is the cgroup in which the process is already frozen. ``auto`` marks a balancer's order. ``store`` has ``to``, its
         home, store it on disk. ``saves`` means that it will be checkpointed. For ``memory``, ``limit_bps``, ``hold_s`` and ``by_hand``,
-        see :class:`mig.messages.orders.Move`.
+        see :class:`mig.messages.orders.Move`. With ``starter`` the process starts by exec (:mod:`mig.migration.starter`).
 
         Raises :class:`CannotMove` with every reason, :class:`MoveFailed` after a rollback, or :class:`OutcomeUnknown` if the move is in
         doubt.
@@ -338,7 +340,8 @@ class Mover:
                     f"process {s.pid} ({s.comm}) stays frozen: its last move was committed, and the state of its copy is unknown",
                     hint="bring the node to which it went, or its network, back: it then resolves itself",
                 )
-            reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)
+            has_begun = not frozen and starter is None
+            reasons, _ = await self.obstacles(s, to, asker, begun=has_begun, store=store, by_hand=by_hand)
             if reasons:
                 raise CannotMove(f"process {s.pid} ({s.comm}) cannot move to {to.name}; nothing was touched", reasons=reasons)
             saving = self.checkpoints(s.pid) if s.keeper is None and s.parent is None else {}
@@ -350,13 +353,14 @@ class Mover:
             )  # fmt: skip
             is_plain = s.link is None and order.kind == "remote" and not (order.saves or order.save_s or order.guarded)
             key = standby.agent_key(s.pid, self.targets.me(), to) if is_plain else ""
-            async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress, key)) as answers:
+            silence = limit + timeouts.UNDONE(to.patience)
+            async with contextlib.aclosing(await self._answers(s, order, silence, progress, key, starter)) as answers:
                 result = await self._await_result(s, to, answers, progress)
             c = self.active[s.pid][1]
             if s.body:
                 self.sampler.loads.left(c.k)
                 self.sampler.publish()
-            if s.link is None and not frozen:  # a keeper tells of its moves itself, whoever ordered them
+            if s.link is None and has_begun:  # a keeper tells of its moves itself, whoever ordered them
                 with contextlib.suppress(TypeError):  # an agent of another version may tell other things
                     self.learn(Costs.from_map(result | {"rss": c.rss}))
             return result
@@ -369,7 +373,9 @@ class Mover:
             pause_s=costs.pause_ms / 1000, total_s=costs.total_ms / 1000, sent=costs.bytes, rss=costs.rss, cpu_s=costs.cpu_ms / 1000
         )
 
-    async def _answers(self, s: Subject, order: Message, silence: float, progress: Progress = silent, key: str = "") -> Answers:
+    async def _answers(
+        self, s: Subject, order: Message, silence: float, progress: Progress = silent, key: str = "", starter: socket.socket | None = None
+    ) -> Answers:
         """Send ``order`` to the agent of ``s``, local or remote, and return its answers; see :func:`omdiscd.moves.orders.at_home`.
 
         If ``s`` has no agent yet, an idle one with ``key`` may serve it.
@@ -380,7 +386,7 @@ class Mover:
 
         if s.parent is not None and s.keeper is None:
             await self._await_no_agent(s.pid)
-        agent = s.agent or (await self.spawner.agent(s.pid, starting, key) if s.keeper is None else None)
+        agent = s.agent or (await self.spawner.agent(s.pid, starting, key, starter) if s.keeper is None else None)
         if agent is None:
             return from_host(self.targets.find(s.home), s.home_pid, s.where, order, silence)
         return at_home(agent, order, silence)

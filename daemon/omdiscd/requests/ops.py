@@ -193,7 +193,7 @@ class Operations:
         elif job.locked:
             await s.agent.send(Lock(on=True))
         if to is not None:
-            await self.jobs.hold(job, to)
+            await self.jobs.start(job, to, m.link)
         self.jobs.register(job)
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
         if job.save_s:

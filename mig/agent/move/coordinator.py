@@ -18,6 +18,8 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import AnswerMove, Arrived, CellLost, HostReported, Move, MoveAdvanced, OrderAnswered, Root
+from mig.agent.move import exec_source
+from mig.agent.move.exec_source import ExecSource
 from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
 from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
@@ -40,7 +42,7 @@ from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error, describe
 from mig.migration.source import Changed
-from mig.model import MoveResult, NodeInfo
+from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.os_errors import failure
 
 log = logging.getLogger(__name__)
@@ -64,7 +66,7 @@ class MoveCoordinator:
         """The move in progress, or the last one."""
         self.parent, self._relatives = ParentLink(), relatives
         self._hop: HopWatch | None = None
-        self._source: HomeSource | None = None  # of the first move, until it has served all memory
+        self._source: HomeSource | ExecSource | None = None  # of the first move, until it has served all memory
         self._serving: asyncio.Future[None] | None = None
         self._host_boots: set[str] = set()  # boot ids of the host that do not mean that it has rebooted under the guest
 
@@ -86,7 +88,7 @@ class MoveCoordinator:
         try:
             if wanted.kind != "store" and g.node.name in (g.row.where, order.to.name):
                 cgroups.check_thawed(g.pid, f"{g.name} cannot be moved")
-            first = self._leave_home if wanted.parent is None else self._leave_parent
+            first = self._leave_parent if wanted.parent is not None else self._leave_home if g.starter is None else self._start
             result = await (self._move_on(order) if g.life.epoch else first(order))
         except MigError as e:
             error = e
@@ -142,13 +144,37 @@ class MoveCoordinator:
         log.info("moved to %s: %s", to.name, times)
         return {**times, **source.moved()}
 
-    async def _settle(self, source: HomeSource, order: MoveOrder) -> None:
-        """After the commit, attach the cell's channels and convert the original into the deputy."""
+    async def _start(self, order: MoveOrder) -> MoveResult:
+        """Have the destination execute the program for which ``mosrun`` waits, and make that process the deputy."""
+        g, to, listener = self._guest, order.to, self._keepers.listener
+        assert g.starter is not None
+        listener.expect(1, to.id, order.begin(g.new_move_id()))
+        ours, request = HomeContext(g.pid, g.node, self._resources, listener), partial(self._requests.build, 1, order.wanted.kind)
+        source = self._source = ExecSource(ours, g.facts, Destination(to), order.mid, request, g.starter)
+        g.set_facts(source.facts)
+        runner = Runner(source, exec_source.PLAN, progress=order.progress, doubt=self.on_doubt)
+        result = await runner.run(order.wanted.timeout)
+        if result.outcome is Outcome.ARRIVED:
+            self._begin_stay(order, source.facts)
+            self._deputy.replace_starter(g.starter)
+        await source.settled(result.outcome)
+        await source.close()
+        if result.outcome is not Outcome.ARRIVED:
+            raise as_error(result, f"{g.name} could not be started on {to.name}", g.node.name, left="waiting")
+        return {**result.times(), **source.moved()}
+
+    def _begin_stay(self, order: MoveOrder, facts: ProcessFacts) -> None:
+        """After the commit of the first move, attach the cell's channels."""
         g = self._guest
         g.post(MoveAdvanced(Move.SETTLING))
         g.update(nmigs=1)
         self._set_host(order.to, order.boots)
-        self.on_arrival(1, [e.id for e in source.facts.externals])
+        self.on_arrival(1, [e.id for e in facts.externals])
+
+    async def _settle(self, source: HomeSource, order: MoveOrder) -> None:
+        """After the commit, convert the original into the deputy."""
+        g = self._guest
+        self._begin_stay(order, source.facts)
         await g.watchers.changed()
         await self._deputy.convert(source)
         g.update(holder=self._deputy.holder)

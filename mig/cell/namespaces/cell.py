@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Any, Self
 
 from mig import paths, timeouts, wire
-from mig.cell.namespaces import init, program, sandbox
+from mig.cell.namespaces import init, launch, program, sandbox
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.spec import CellError, CellSpec
@@ -34,10 +34,12 @@ from mig.criu import layout, orphans, ttys, warmup
 from mig.kernel import procfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
 from mig.messages import cell as c
 from mig.messages.cell import Continued, Exited, Stopped
 from mig.messages.message import M, Message, read
+from mig.messages.start import Start
 from mig.sandbox import confinement
 from mig.sandbox.confinement import Arrived
 
@@ -81,6 +83,7 @@ class Cell:
         self._child = middle
         """Our child in the cell: the process that creates PID 1, then PID 1, and 0 after :meth:`kill`."""
         self._pidfd = -1
+        self._worker = 0
         self._peer_pidfds: list[int] = []
         """Pidfds of the processes that must reply until CRIU exits. Their sockets are shared, so EOF does not reveal their death."""
         self._step = "restore"
@@ -154,7 +157,8 @@ class Cell:
                 case c.Terminal(id=number):
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):
-                    if (worker := procfs.host_pid(self.processes(), pid)) not in self.guest_cgroup.procs():
+                    self._worker = pid
+                    if (worker := procfs.host_pid(self.processes(), pid)) not in self.guest_cgroup.procs() and not self.spec.starts:
                         self.guest_cgroup.add(worker)  # the guest will be created in this group
                 case c.Pivoted():
                     self.sandbox_fds = fds
@@ -164,7 +168,8 @@ class Cell:
         self._control.setblocking(False)
         self._tty_sock.setblocking(False)
         stat = procfs.stat(worker)
-        self._peer_pidfds = [os.pidfd_open(pid) for pid in {stat.ppid, stat.sid if self.spec.led_terminal is not None else stat.ppid}]
+        parent = worker if self.spec.starts else stat.ppid
+        self._peer_pidfds = [os.pidfd_open(pid) for pid in {parent, stat.sid if self.spec.led_terminal is not None else parent}]
 
     def processes(self) -> list[int]:
         """Return the host PIDs of all processes in the cell."""
@@ -213,6 +218,22 @@ class Cell:
         files = shared or {}
         order = c.Restore(alternatives=sorted(alternatives), lazy=lazy, shared=list(files) or None, same_mapped=same_mapped)
         send_packet(self._control, order, *files.values())
+        await self._await_barrier()
+
+    async def launch(self, start: Start, groups: Collection[int]) -> None:
+        """Start the guest by exec with these supplementary groups, and return when it is stopped before its first instruction.
+
+        Raises :class:`CellError`; the cell must then be killed.
+        """
+        self._listen()
+        self._step, facts = "exec", self.spec.facts
+        with open(os.memfd_create("start"), "wb", buffering=0) as description:
+            is_sibling = self._worker != max(facts.ppid, init.INIT)
+            write_all(description.fileno(), launch.encode(start, self.spec, groups, is_sibling=is_sibling))
+            send_packet(self._control, c.Launch(), description.fileno())
+        await self._await_barrier()
+
+    async def _await_barrier(self) -> None:
         await self._reply(c.Barrier)
         facts = self.spec.facts
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)

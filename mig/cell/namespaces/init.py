@@ -10,7 +10,8 @@
 The leader and the parent may be one process, or init itself. If the parent is PID 1 and the leader is not, the leader forks CRIU with
 ``CLONE_PARENT``, so that CRIU and the guest are in the leader's session but are children of init.
 
-A process that has only to wait from then on executes ``mig-cell`` (:mod:`mig.cell.namespaces.program`).
+A process that has only to wait from then on executes ``mig-cell`` (:mod:`mig.cell.namespaces.program`). For a start by exec, the process
+that would fork CRIU does so at once, and creates the guest itself (:mod:`mig.cell.namespaces.launch`).
 
 All modules must be imported up front: after pivot_root, imports would read another machine's files.
 """
@@ -30,7 +31,7 @@ from mig.cell.namespaces import ancestors, mounts, parent, processes, sandbox, t
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
-from mig.cell.namespaces.processes import fork_as
+from mig.cell.namespaces.processes import fork_as, next_pid
 from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
@@ -121,6 +122,7 @@ class Init:
         self.program = Program()
         self.slave = -1
         self.reports = -1
+        self.launches = False
         self.root = ""
         self.step = "setup"
 
@@ -162,12 +164,17 @@ class Init:
         self.step = "restore"
         if worker is not None:
             parent.restore(spec, worker, self.control, self.tty_control, self.sandbox)
-        self._close_guest_ends()
         duties = self._duties(spec.facts.pid)._replace(leader=layout.leader if spec.led_terminal is not None else 0)
         if spec.pids:
             own, link = spec.pids
             duties = duties._replace(pids=link, cursor=cursor, first=own.first, last=own.last)
-        self.program.execute(paths.CELL, duties)
+        self._execute(paths.CELL, duties)
+
+    def _execute(self, name: str, duties: Duties) -> None:
+        """Execute ``mig-cell``. That closes our copies of the guest's pipe ends, unless it has yet to pass them on."""
+        if self.launches:
+            self.program.execute(name, duties._replace(launches=self.worker_cgroup), self.spec.given_fds)
+        self.program.execute(name, duties)
 
     def _duties(self, guest: int) -> Duties:
         """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
@@ -180,14 +187,13 @@ class Init:
 
     def _fork_ancestors(self, layout: Ancestors, up: int) -> None:
         """Fork the session leader and the parent, unless init has those roles. They fork the remaining processes."""
-        if layout.parent == INIT:
+        if layout.parent == INIT and not self.spec.starts:
             self.launch = self._launch(layout)
         if layout.leader == INIT:
             self._lead(layout)
         if layout.host == INIT:
-            assert self.launch is not None  # the parent is init, or it would be the host
             self._fork_group_leaders(layout.group_leaders)
-            self._start_worker(self.launch, layout, sibling=False)
+            self._start_worker(layout, sibling=False)
         elif layout.leader in (0, INIT, layout.parent):
             self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
@@ -215,15 +221,14 @@ class Init:
         if layout.parent != INIT:
             self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
-            assert self.launch is not None  # init's
             self._fork_group_leaders(layout.group_leaders)
-            self._start_worker(self.launch, layout, sibling=True)
-            self.launch.drop()
+            self._start_worker(layout, sibling=True)
+            if self.launch is not None:  # init's
+                self.launch.drop()
             os.write(up, b"1")
         self._accept_signals()
         os.close(up)
-        self._close_guest_ends()
-        self.program.execute(paths.CELL, self._duties(0))
+        self._execute(paths.CELL, self._duties(0))
 
     def _run_parent(self, layout: Ancestors, up: int) -> None:
         """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
@@ -238,17 +243,16 @@ class Init:
         if layout.joins:
             os.setpgid(0, layout.joins)
         self.step = "CRIU"
-        launch = self._launch(layout)
-        self._start_worker(launch, layout, sibling=False)
-        worker = launch.worker()
+        self.launch = None if self.spec.starts else self._launch(layout)
+        self._start_worker(layout, sibling=False)
+        worker = self._await_worker(layout)
         self._accept_signals()
-        send_packet(self.control, messages.Worker(pid=layout.worker))
         os.write(up, b"1")
         os.close(up)
         self.step = "restore"
-        parent.restore(self.spec, worker, self.control, self.tty_control, self.sandbox)
-        self._close_guest_ends()
-        self.program.execute(_FOSTER, self._duties(self.spec.facts.pid))
+        if worker is not None:
+            parent.restore(self.spec, worker, self.control, self.tty_control, self.sandbox)
+        self._execute(_FOSTER, self._duties(self.spec.facts.pid))
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
@@ -277,8 +281,13 @@ class Init:
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
         return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox)
 
-    def _start_worker(self, launch: WorkerLauncher, layout: Ancestors, *, sibling: bool) -> None:
-        launch.fork(self.worker_cgroup, sibling=sibling, pass_fds=self.spec.given_fds)
+    def _start_worker(self, layout: Ancestors, *, sibling: bool) -> None:
+        if self.launch is None:
+            self.launches = True
+            next_pid(layout.worker)
+            send_packet(self.control, messages.Worker(pid=os.getpid()))
+            return
+        self.launch.fork(self.worker_cgroup, sibling=sibling, pass_fds=self.spec.given_fds)
         if self.spec.placeholders is not None:  # only now are new PIDs taken from the cell's range
             self._fork_spawner(self.spec.placeholders.link, layout.group)
 
@@ -288,13 +297,11 @@ class Init:
         if layout.host != INIT and os.read(ready, 1) != b"1":
             os._exit(1)  # whoever should have written has told the keeper why not
         os.close(ready)
+        return self._await_worker(layout)
+
+    def _await_worker(self, layout: Ancestors) -> Worker | None:
         if self.launch is None:
             return None
         worker = self.launch.worker()
         send_packet(self.control, messages.Worker(pid=layout.worker))
         return worker
-
-    def _close_guest_ends(self) -> None:
-        """Close our copies of the guest's pipe ends, so that EOF and SIGPIPE occur when the guest closes its own."""
-        for fd in (*self.spec.given_fds, self.spec.img_fd):
-            os.close(fd)

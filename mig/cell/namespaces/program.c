@@ -24,6 +24,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "program.h"
+
 /* A descriptor is -1, and a PID 0, where this process has no such duty. */
 static struct duties {
 	int control;    /* the socket on which the state changes of the child `guest` are reported */
@@ -38,93 +40,8 @@ static struct duties {
 	int first, last; /* the current PID range */
 	int reports;    /* in a part's cell: the socket on which signals from the guest are reported; all signals are blocked */
 	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
+	int launches;   /* the cgroup in which to start the guest by exec when the keeper says so on `control` */
 } my;
-
-static void die(const char *what)
-{
-	fprintf(stderr, "mig-cell: %s: %s\n", what, strerror(errno));
-	exit(1);
-}
-
-/* -- msgpack ------------------------------------------------------------------------------------------------------------------------ */
-
-struct packet {
-	size_t size;
-	unsigned char data[256];
-};
-
-static void put(struct packet *p, int type, uint64_t value, int bytes)
-{
-	p->data[p->size++] = type;
-	while (bytes--)
-		p->data[p->size++] = value >> 8 * bytes;
-}
-
-static void put_text(struct packet *p, const char *text)
-{
-	size_t n = strnlen(text, 100);
-	put(p, 0xd9, n, 1);
-	memcpy(p->data + p->size, text, n);
-	p->size += n;
-}
-
-/* Append a key to the map. The caller appends its value. */
-static struct packet *key(struct packet *p, const char *name)
-{
-	p->data[0]++;
-	put_text(p, name);
-	return p;
-}
-
-static void put_int(struct packet *p, int value) { put(p, 0xd2, (uint32_t)value, 4); }
-
-static void put_bool(struct packet *p, int value) { put(p, value ? 0xc3 : 0xc2, 0, 0); }
-
-static void put_seconds(struct packet *p, struct timeval t)
-{
-	union { double value; uint64_t bits; } u = {t.tv_sec + t.tv_usec / 1e6};
-	put(p, 0xcb, u.bits, 8);
-}
-
-static struct packet message(const char *op)
-{
-	struct packet p = {1, {0x80}};
-	put_text(key(&p, "op"), op);
-	return p;
-}
-
-/* Return whether the packet was sent. A keeper that has exited needs none. */
-static int send_packet(int fd, const struct packet *p, int flags)
-{
-	if (send(fd, p->data, p->size, flags | MSG_NOSIGNAL) >= 0)
-		return 1;
-	if (errno != EAGAIN && errno != EPIPE && errno != ECONNRESET)
-		die("send");
-	return 0;
-}
-
-/* Return 1 for a packet, 0 if none is waiting, and -1 if the keeper is gone. */
-static int receive_packet(int fd, struct packet *p)
-{
-	ssize_t n = recv(fd, p->data, sizeof p->data - 8, MSG_DONTWAIT); /* the spare bytes keep `get` inside the buffer */
-	p->size = n > 0 ? n : 0;
-	return n > 0 ? 1 : n < 0 && errno == EAGAIN ? 0 : -1;
-}
-
-/* Return the unsigned integer or boolean that follows the encoded key, or -1 if the packet has no such key. */
-static int get(const struct packet *p, const char *encoded)
-{
-	const unsigned char *at = memmem(p->data, p->size, encoded, strlen(encoded));
-	if (!at)
-		return -1;
-	at += strlen(encoded);
-	if (*at < 0xcc)
-		return *at < 0x80 ? *at : *at == 0xc3;
-	unsigned value = 0;
-	for (int bytes = *at == 0xcc ? 1 : *at == 0xcd ? 2 : 4; bytes--;)
-		value = value << 8 | *++at;
-	return value;
-}
 
 /* -- children ----------------------------------------------------------------------------------------------------------------------- */
 
@@ -372,10 +289,10 @@ int main(int argc, char **argv)
 	if (my.spawns)
 		announce_placeholder(getpid(), 0, 1);
 	for (;;) {
-		int orders = my.spawns ? my.reports : -1;
-		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}, {orders, POLLIN, 0}};
+		int orders = my.spawns ? my.reports : -1, launch = my.launches >= 0 ? my.control : -1;
+		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}, {orders, POLLIN, 0}, {launch, POLLIN, 0}};
 		reap();
-		if (poll(sources, 4, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
+		if (poll(sources, 5, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
 			die("poll");
 		if (my.pids >= 0)
 			steer_cursor();
@@ -385,5 +302,7 @@ int main(int argc, char **argv)
 			serve_terminal();
 		if (sources[3].revents)
 			spawn_placeholder();
+		if (sources[4].revents)
+			my.launches = serve_launch(my.control, my.launches);
 	}
 }

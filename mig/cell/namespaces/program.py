@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import NamedTuple, NoReturn
 
 from mig import binaries, installation, paths
@@ -26,6 +27,7 @@ class Duties(NamedTuple):
     last: int = 0
     reports: int = -1
     spawns: int = 0
+    launches: int = -1
 
 
 def check() -> None:
@@ -40,10 +42,11 @@ class Program:
     def __init__(self) -> None:
         self._directory = os.open(paths.libexec(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
-    def execute(self, name: str, duties: Duties | None = None) -> NoReturn:
-        """Execute the program under ``name``, keeping only the descriptors of ``duties``. Raises ``OSError``."""
+    def execute(self, name: str, duties: Duties | None = None, keep: Iterable[int] = ()) -> NoReturn:
+        """Execute the program under ``name``, with only the descriptors of ``duties`` and ``keep``. Raises ``OSError``."""
         libc.close_range(3, flags=libc.CLOSE_RANGE_CLOEXEC)
-        for fd in (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports) if duties else ():
+        own = (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports, duties.launches) if duties else ()
+        for fd in (*own, *keep):
             if fd >= 0:
                 os.set_inheritable(fd, True)
         # by its file name, which the kernel shows until the program has named itself: guests recognize a cell by the name of its init

@@ -75,6 +75,8 @@ class CellSpec:
     """Only for a part (:mod:`mig.cell.split.relatives`)."""
     view: int = -1
     """In mode ``home``, a detached copy of the mounts that a sandboxed guest sees (:meth:`mig.sandbox.view.View.clone`)."""
+    starts: bool = False
+    """Whether the guest starts by exec, so that the cell needs no CRIU worker."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -1,0 +1,7 @@
+/* A start by exec (mosrun_start.c). */
+
+/* Send the arguments on a new link, and return the descriptor of its other end for omdiscd; -1 if the program must move after its exec. */
+int offer_start(const char *program, char **argv);
+
+/* Wait for the outcome of that offer. Returns only if the program is to be executed here. */
+void await_start(int offer, const char *program, char **argv);
