@@ -12,7 +12,8 @@ def reason(c: Candidate, target: NodeView, v: Verdict) -> str:
     """Explain in one sentence why process ``c`` moves to ``target`` or stays."""
     rates = f"{v.r_there:.2f} CPU a thread on {target.name}, {v.r_here:.2f} here; saves {v.saved:.2f}, costs there {v.added:.2f}"
     if v.pays:
-        return f"{rates}; the pool is expected to gain {v.gain:.1f} s after {c.cpu_s:.1f} s of CPU, {_mib(c.rss)} to send"
+        life = f"after {c.cpu_s:.1f} s of CPU" if c.remaining_s is None else f"with {c.remaining_s:.1f} s of CPU left"
+        return f"{rates}; the pool is expected to gain {v.gain:.1f} s {life}, {_mib(c.rss)} to send"
     if v.why_not == "room":
         return f"stays: {target.name} has no room for {_mib(c.rss)}"
     if v.why_not == "gain":

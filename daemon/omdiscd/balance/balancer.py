@@ -15,8 +15,10 @@ from mig.economy.gaps import Gaps
 from mig.economy.judge import Candidate
 from mig.economy.manager import Ask, Dialogue, Enact
 from mig.economy.policies import Situation, make
+from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError
 from mig.model import NodeInfo
+from mig.tasks import beat
 from omdiscd.balance.candidates import Candidates
 from omdiscd.balance.shares import Shares
 from omdiscd.balance.switches import Switches
@@ -34,6 +36,10 @@ _QUICK_ROUNDS = 3
 """Rounds in each ``balance_s`` for the children of guests: a guest's new steps all start here, whichever node has become idle."""
 _QUERIED = 4
 """The number of nodes whose live load is queried in such a round."""
+_STEPS_S, _STEPS_SHARE = 0.1, 0.02
+"""Seconds between two scans for steps on a crowded node, and the share of a CPU that those may take."""
+_STEPS_RETRY_S = 0.3
+"""Seconds after which steps that were left here are considered again."""
 
 
 class Balancer:
@@ -106,9 +112,36 @@ class Balancer:
             return
         is_crowded = self.sampler.loads.local - self.mover.leaving()[0] > self.sampler.info.cpus
         if is_crowded and self._active() < self.config.transfers and (parts := self.candidates.parts()):
-            nodes = sorted(self.targets.open(), key=lambda n: n.load)[:_QUERIED]
-            live = await asyncio.gather(*(self.targets.ask(n, "") for n in nodes))
-            await self._decide(replace(self.situation(), others=[view for view in live if view is not None], candidates=parts))
+            await self._decide(replace(self.situation(), others=await self._live_views(), candidates=parts))
+
+    async def _live_views(self) -> list[NodeView]:
+        nodes = sorted(self.targets.open(), key=lambda n: n.load)[:_QUERIED]
+        return [view for view in await asyncio.gather(*(self.targets.ask(n, "") for n in nodes)) if view is not None]
+
+    async def spread_steps(self) -> None:
+        """Move the short steps of jobs as soon as they have started (:mod:`mig.economy.steps`), until cancelled."""
+        steps, considered, retry_at = self.candidates.steps, set[int](), 0.0
+        while True:
+            if not (self._is_enabled and self.policy.priced and self.jobs.table and self.sampler.runnable > self.sampler.info.cpus):
+                steps.clear()
+                await beat(self.config.sample_s)
+                continue
+            began = time.thread_time()
+            steps.scan()
+            runnable = self._runnable_now()
+            found = self.candidates.young_steps(runnable) if self._active() < self.config.transfers else []
+            pause = max(_STEPS_S, (time.thread_time() - began) / _STEPS_SHARE)
+            if found and ({c.pid for c in found} - considered or time.monotonic() >= retry_at):
+                considered, retry_at, others = {c.pid for c in found}, time.monotonic() + _STEPS_RETRY_S, await self._live_views()
+                me = replace(self.sampler.mine(), k=runnable)
+                await self._decide(Situation(me, others, found, self.targets.knobs, len(others) + 1, active=self._active(), local=runnable))
+            await asyncio.sleep(pause if steps.running else self.config.sample_s)
+
+    def _runnable_now(self) -> float:
+        """Return the sampled runnable threads, with those of the jobs' descendants as of the last scan for steps."""
+        table, running = self.sampler.table, self.candidates.steps.running.values()
+        sampled = sum(table.processes[pid].runnable for pid in {p for d in running for p in table.below(d.job.pid)})
+        return max(0.0, self.sampler.runnable - sampled) + sum(d.is_runnable for d in running)
 
     async def _decide(self, situation: Situation) -> None:
         most = min(manager.MOVES, self.config.transfers - self._active())
@@ -146,16 +179,20 @@ class Balancer:
         self.events.add("balance", **event, **words.figures(x.verdict))
         p = self.sampler.table.processes.get(c.pid)
         start = p.start if p else 0
+        step, has_arrived = self.candidates.steps.running.get(c.pid), False
         self.candidates.leaving(c.pid)
         try:
             await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True)
             self.candidates.moved(c.pid, start)
+            has_arrived = True
         except BadInput as e:
             log.info("process %d (%s): %s", c.pid, c.comm, e)  # it ended meanwhile
         except (MigError, OSError) as e:
             reasons = getattr(e, "reasons", [])
             log.warning("process %d (%s) did not go to %s: %s %s", c.pid, c.comm, to.name, e, "; ".join(reasons))
             self.candidates.failed(c.pid, start, (reasons or [str(e)]) if isinstance(e, CannotMove) else [])
+        if step is not None:
+            self.candidates.steps.history.note_move(step.kind, has_arrived=has_arrived)
 
     def _reservation_key(self, pid: int) -> str:
         """Return the key under which capacity is reserved for process ``pid``."""

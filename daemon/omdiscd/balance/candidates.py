@@ -14,6 +14,7 @@ from mig.inspect.facts import gather
 from mig.kernel import procfs
 from mig.records import record
 from omdiscd.balance.forecasts import Forecasts
+from omdiscd.balance.steps import Steps
 from omdiscd.balance.subtrees import busy_subtrees, step_length
 from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
@@ -38,6 +39,8 @@ _CHANGED_S = 2.5
 """Seconds, after ``min_age_s``, in which the load samples of all nodes show that a guest's child has started or exited."""
 _PROBE_S = 180.0
 """Seconds at home after which a process's I/O forecast is ignored, so that a trial on a host measures the real cost."""
+_STARTUP_S = 0.05
+"""CPU seconds before which a step is left alone. Programs compare files and probe the machine while they start."""
 
 
 @record()
@@ -57,6 +60,7 @@ class Candidates:
         """The last known reasons why processes cannot move, by PID."""
         self._inspected_at: dict[int, float] = {}
         self._forecasts = Forecasts(sampler.table)
+        self.steps = Steps(jobs, lambda pid: pid in mover.active or guests.agent(pid) is not None)
         self._split_at: dict[int, float] = {}
         self._children: set[int] = set()
         self._changed_at = 0.0
@@ -74,6 +78,8 @@ class Candidates:
     def leaving(self, pid: int) -> None:
         """Record that a move of ``pid`` begins."""
         self._forecasts.ignore_exit(pid)
+        if (step := self.steps.running.get(pid)) is not None:
+            step.has_left = True
 
     def moved(self, pid: int, start: int) -> None:
         """Start the cooldown of a process that has just been moved."""
@@ -102,6 +108,8 @@ class Candidates:
             root = processes.get(inside.get(p.pid, p.pid))  # a guest counts as one, whichever of its processes is busy
             if root is None or root.pid in out or (p.runnable < CPU_BOUND and root.pid not in inside and not idle):
                 continue
+            if not idle and self.steps.predict(root.pid) is not None:
+                continue  # see young_steps
             c = self.one(root.pid, root.comm)
             if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or self._is_drawn_home(c)):
                 continue
@@ -109,6 +117,23 @@ class Candidates:
             if not is_splitting and root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
                 out[root.pid] = c
         return list(out.values())
+
+    def young_steps(self, runnable: float) -> list[Candidate]:
+        """Return the steps that have most of their work ahead, and would reach ``min_age_s`` among ``runnable`` threads here."""
+        me, found = self.sampler.info, []
+        for d in self.steps.running.values() if not (self.switches.stay or self.switches.lstay) else ():
+            if not d.is_runnable or d.has_left or (step := self.steps.predict(d.pid)) is None or not _STARTUP_S <= d.cpu_s < step.cpu_s / 2:
+                continue
+            if step.cpu_s * max(1.0, runnable / me.cpus) < self.config.min_age_s or d.comm in self.config.never:
+                continue
+            if d.pid not in self.reasons and self._is_admitted(d.job.uid):
+                found.append(
+                    Candidate(
+                        d.pid, d.comm, step.cpu_s, d.rss, only=self._only(d.pid, d.job), home=me.name, drag=step.drag,
+                        dirty=self.mover.targets.measured.dirty, remaining_s=step.cpu_s - d.cpu_s,
+                    )
+                )  # fmt: skip
+        return found
 
     def have_children_changed(self) -> bool:
         """Return whether a child of another node's guest has recently started or exited here. A part's exit ends its reverse deputy."""
@@ -256,9 +281,10 @@ class Candidates:
             uid = procfs.status(p.pid).uids[0]
         except ProcessLookupError:
             return "it has ended"
-        if not self.config.allow_root_guests and not self.config.allow_uids[0] <= uid <= self.config.allow_uids[1]:
-            return f"processes of user {uid} are not moved"
-        return ""
+        return "" if self._is_admitted(uid) else f"processes of user {uid} are not moved"
+
+    def _is_admitted(self, uid: int) -> bool:
+        return self.config.allow_root_guests or self.config.allow_uids[0] <= uid <= self.config.allow_uids[1]
 
     def _guest_excluded(self, p: Process) -> str:
         k = self.guests.keeper(p.pid)

@@ -8,6 +8,7 @@ import os
 import stat
 import time
 from collections import deque
+from collections.abc import Iterable
 
 from mig.economy import forecast
 from mig.economy.forecast import Usage
@@ -68,7 +69,7 @@ class Forecasts:
         """Return the fraction of its time that the tree of ``p`` would lose on a host, judged by its I/O since the last call."""
         tree = [self._table.processes[pid] for pid in (p.pid, *self._table.below(p.pid))]
         earlier, drag = self._drags.get((p.pid, p.start), (Usage(), 0.0))
-        usage = _usage(tree)
+        usage = usage_of(q.pid for q in tree)
         if usage.cpu_s < earlier.cpu_s:  # a descendant has left the tree
             self._drags[p.pid, p.start] = usage, drag
         elif (recent := usage.since(earlier)).cpu_s >= _WINDOW_CPU_S:
@@ -80,12 +81,12 @@ class Forecasts:
         return drag
 
 
-def _usage(tree: list[Process]) -> Usage:
+def usage_of(tree: Iterable[int]) -> Usage:
     """Sum the counters of ``tree``. They include those of reaped children, so the sum also covers short-lived processes."""
     found = [Usage()]
-    for p in tree:
+    for pid in tree:
         with contextlib.suppress(OSError):  # it has exited, or the kernel has no I/O accounting
-            s, lines = procfs.stat(p.pid), procfs.read(f"/proc/{p.pid}/io").splitlines()
+            s, lines = procfs.stat(pid), procfs.read(f"/proc/{pid}/io").splitlines()
             rchar, wchar, syscr, syscw = (int(line.split()[1]) for line in lines[:4])
             system = s.stime + s.cstime
             found.append(Usage((s.utime + s.cutime + system) * TICK, system * TICK, syscr, rchar, syscw, wchar))

@@ -1,0 +1,95 @@
+"""Watches the descendants of this node's jobs more closely than the process table does, to find steps (:mod:`mig.economy.steps`)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from mig.economy import forecast
+from mig.economy.steps import Kind, Step, StepHistory
+from mig.kernel import procfs
+from mig.records import record
+from omdiscd.balance.forecasts import usage_of
+from omdiscd.load.procscan import PAGE, TICK
+from omdiscd.moves.jobs import Job, Jobs
+
+_IO_EVERY_S = 0.1
+"""CPU seconds of a process between two readings of its I/O counters."""
+
+
+@record()
+class Descendant:
+    """A process of a job, as of the last scan. ``has_left``: its move has begun, so its end says nothing about its length."""
+
+    pid: int
+    start: int
+    job: Job
+    comm: str = ""
+    cpu_s: float = 0.0
+    rss: int = 0
+    is_runnable: bool = False
+    has_children: bool = False
+    drag: float = 0.0
+    drag_at_s: float = 0.0
+    has_left: bool = False
+
+    @property
+    def kind(self) -> Kind:
+        return self.job.uid, self.comm
+
+
+class Steps:
+    """The descendants of the jobs that run here, and the history of those that have ended. ``is_guest`` tests for a deputy or a move."""
+
+    def __init__(self, jobs: Jobs, is_guest: Callable[[int], bool]) -> None:
+        self._jobs, self._is_guest = jobs, is_guest
+        self.history = StepHistory()
+        self.running: dict[int, Descendant] = {}
+
+    def scan(self) -> None:
+        """Update :attr:`running`, and record the processes that have ended."""
+        before, self.running, now = self.running, {}, time.monotonic()
+        for job in list(self._jobs.table.values()):
+            if not (job.home or job.locked or job.save_s or self._is_guest(job.pid)):
+                self.running |= {d.pid: d for d in self._descendants(job, before)}
+        for d in before.values():
+            if self.running.get(d.pid) is not d and not (d.has_left or self._is_guest(d.pid) or _exists(d)):
+                self.history.add(now, d.kind, Step(d.cpu_s, d.drag))
+
+    def clear(self) -> None:
+        """Forget the running processes, because no scans follow for a while."""
+        self.running = {}
+
+    def predict(self, pid: int) -> Step | None:
+        """Return the whole length of process ``pid`` if it is a step that has not outlived its prediction by far."""
+        if (d := self.running.get(pid)) is None or d.has_children or (step := self.history.predict(time.monotonic(), d.kind)) is None:
+            return None
+        return step if d.cpu_s < 2 * step.cpu_s else None
+
+    def _descendants(self, job: Job, before: dict[int, Descendant]) -> Iterator[Descendant]:
+        todo = _children(job.pid)
+        while todo:
+            if (pid := todo.pop()) in self._jobs.table or self._is_guest(pid):
+                continue
+            with contextlib.suppress(ProcessLookupError):
+                st, children = procfs.stat(pid), _children(pid)
+                d = known if (known := before.get(pid)) is not None and known.start == st.start else Descendant(pid, st.start, job)
+                d.comm, d.cpu_s, d.rss = st.comm, (st.utime + st.stime) * TICK, st.rss * PAGE
+                d.is_runnable, d.has_children = st.state == "R", bool(children)
+                if d.cpu_s - d.drag_at_s >= _IO_EVERY_S:
+                    d.drag, d.drag_at_s = forecast.drag(usage_of([pid])), d.cpu_s
+                todo += children
+                yield d
+
+
+def _children(pid: int) -> list[int]:
+    with contextlib.suppress(ProcessLookupError):
+        return procfs.children(pid)
+    return []
+
+
+def _exists(d: Descendant) -> bool:
+    with contextlib.suppress(ProcessLookupError):
+        return procfs.stat(d.pid).start == d.start
+    return False
