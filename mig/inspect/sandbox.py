@@ -82,7 +82,8 @@ def is_enforced(label: str) -> bool:
     return label not in ("", "unconfined") and not label.endswith((" (unconfined)", " (complain)")) and ":unconfined_t:" not in label
 
 
-def _label(pid: int) -> str:
+def security_label(pid: int) -> str:
+    """Return the AppArmor or SELinux label of a process, or "" if there is none."""
     try:
         return Path(f"/proc/{pid}/attr/current").read_text(errors="replace").strip("\0\n")
     except OSError:
@@ -167,7 +168,7 @@ def _probe(pid: int) -> int:
         try:
             t.syscall("kcmp", status.nspid[-1], procfs.inner(child), libc.KCMP_VM)
         except InjectedError as e:
-            return 1 if e.errno != errno.EPERM else PROFILE if is_enforced(_label(pid)) else LANDLOCK
+            return 1 if e.errno != errno.EPERM else PROFILE if is_enforced(security_label(pid)) else LANDLOCK
         finally:
             t.undo()
             job_stderr.warn(pid, f"process {pid}", short_writes.detach_all([t]))

@@ -8,6 +8,8 @@ from typing import Any
 from mig.messages.message import Message
 from mig.records import record
 
+NO_LOGIN = (1 << 32) - 1
+
 
 @record(frozen=True, kw_only=True)
 class OpenFile(Message):
@@ -41,6 +43,8 @@ class Start(Message):
     """The scheduling class."""
     nice: int = 0
     oom_score_adj: int = 0
+    login_uid: int = NO_LOGIN
+    """The user whom getlogin(3) names."""
     limits: list[tuple[int, int]] = field(default_factory=list)
     """The soft and hard limit of each resource, in the order of their numbers."""
     bounding: int = 0

@@ -22,11 +22,11 @@ from collections.abc import Iterator
 from mig.criu import process_attrs
 from mig.errors import CannotMove
 from mig.homefs.client.prefetch import is_homes
-from mig.inspect import rights
+from mig.inspect import rights, sandbox
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import Tracee
 from mig.kernel.tty_devices import pts_index
-from mig.messages.start import OpenFile, Start
+from mig.messages.start import NO_LOGIN, OpenFile, Start
 from mig.model import ProcessFacts
 
 OPTION = "--starter-fd"
@@ -66,7 +66,7 @@ def _maker(link: socket.socket) -> tuple[int, int, int]:
 
 def _is_plain(pid: int) -> bool:
     status, st = procfs.status(pid), procfs.stat(pid)
-    if rights.common_groups([status]) is None or rights.words(rights.of(pid, status)):
+    if rights.common_groups([status]) is None or rights.words(rights.of(pid, status)) or sandbox.is_enforced(sandbox.security_label(pid)):
         return False
     if status.threads > 1 or procfs.children(pid) or status.tracer or status.seccomp or status.no_new_privs:
         return False
@@ -137,7 +137,14 @@ def describe(link: socket.socket, facts: ProcessFacts) -> Start:
         oom_score_adj=procfs.oom_score_adj(pid), limits=[(soft, hard) for soft, hard in limits],
         bounding=int(status.fields["CapBnd"], 16), inheritable=int(status.fields["CapInh"], 16), ambient=int(status.fields["CapAmb"], 16),
         ignored=status.sig_ignored, blocked=blocked, settings=[s.to_map() for s in settings], realtime=time.time_ns(),
+        login_uid=_login_uid(pid),
     )  # fmt: skip
+
+
+def _login_uid(pid: int) -> int:
+    with contextlib.suppress(FileNotFoundError):  # the kernel has no auditing
+        return int(procfs.read(f"/proc/{pid}/loginuid"))
+    return NO_LOGIN
 
 
 def _files(facts: ProcessFacts) -> list[OpenFile]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -124,3 +125,16 @@ def test_balance_moves_to_where_it_runs_best_and_a_lock_holds(lab: Any) -> None:
     lab.run("n1", f"mosctl lock {jobs[0]}", check=True)
     rows = json.loads(lab.run("n1", "mosps --json", check=True).stdout)
     assert [r["locked"] for r in rows if r["pid"] == jobs[0]] == [True]
+
+
+@pytest.mark.thorough
+def test_steps_move_before_they_are_old_enough_for_their_age_to_tell(own_lab: Any) -> None:
+    """A step that reaches ``min_age_s`` has about 0.2 s of CPU time left."""
+    lab = own_lab("--cpus", "0.5", "--set", "min_age_s=6", "--set", "move_cpu_s=0.1", nodes=2)
+    step = "import time\nwhile time.process_time() < 0.8: sum(range(99999))"
+    lab.spawn("n1", ["mosrun", "sh", "-c", f"seq 999 | xargs -P5 -n1 python3 -S -c '{step}'"], 1000)
+
+    def young() -> list[dict[str, Any]]:
+        return [e for e in lab.events("n1", kind="move", outcome="arrived") if re.search(r"with 0\.[5-9] s of CPU left", e["reason"])]
+
+    assert lab.wait_for(young, "a young step has moved")[0]["comm"] == "python3"

@@ -101,6 +101,8 @@ static void set_attributes(void)
 	must(sched_setscheduler(0, number(), &(struct sched_param){0}), "scheduling class");
 	must(setpriority(PRIO_PROCESS, 0, number()), "nice value");
 	must(dprintf(must(open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC), "oom_score_adj"), "%lu", number()), "oom_score_adj");
+	/* As in a restore, this may fail: without auditing, or if omdiscd was started from a login and may not change it. */
+	dprintf(open("/proc/self/loginuid", O_WRONLY | O_CLOEXEC), "%lu", number());
 	for (unsigned resource = 0, count = number(); resource < count; resource++) {
 		struct rlimit limit;
 		limit.rlim_cur = number(), limit.rlim_max = number();

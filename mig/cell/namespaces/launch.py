@@ -56,7 +56,7 @@ def encode(start: Start, spec: CellSpec, groups: Collection[int], *, is_sibling:
         *_counted(ends.values()), is_sibling, facts.pid, facts.sid, facts.pgid, start.program, *_counted(start.argv),
         *_counted(start.environment), len(start.files), max((f.fd + 1 for f in start.files), default=0),
         *(word for f in start.files for word in _descriptor(f, ends)),
-        os.fsencode(start.cwd), start.umask, start.policy, start.nice, start.oom_score_adj,
+        os.fsencode(start.cwd), start.umask, start.policy, start.nice, start.oom_score_adj, start.login_uid,
         len(start.limits), *(value for soft, hard in start.limits for value in (soft, hard)),
         facts.uid, facts.gid, start.bounding, start.inheritable, start.ambient, *_counted(groups), start.ignored, start.blocked,
     ]  # fmt: skip

@@ -1,0 +1,48 @@
+"""The prediction of a job's next step."""
+
+from __future__ import annotations
+
+from mig.economy.steps import MAX_AGE_S, MAX_KINDS, Step, StepHistory
+
+CC = 1000, "cc1"
+
+
+def history(*lengths):
+    made = StepHistory()
+    for cpu_s in lengths:
+        made.add(0.0, CC, Step(cpu_s, 0.0))
+    return made
+
+
+def test_three_recent_steps_of_the_same_user_and_name_predict_the_next():
+    assert history(1, 1).predict(0.0, CC) is None
+    assert history(9, 1, 2, 3).predict(0.0, CC) == Step(2, 0.0)
+    assert history(1, 1, 1).predict(0.0, (1001, "cc1")) is None
+    assert history(1, 1, 1).predict(MAX_AGE_S + 1, CC) is None
+
+
+def test_a_few_long_steps_among_short_ones_predict_a_short_one():
+    assert history(9, 0.02, 9).predict(0.0, CC).cpu_s == 0.04
+
+
+def test_each_failed_move_in_a_row_doubles_the_pause():
+    made = history(1, 1, 1)
+
+    def pause():
+        made.note_move(CC, has_arrived=False)
+        steps = 0
+        while made.predict(0.0, CC) is None:
+            made.add(0.0, CC, Step(1, 0.0))
+            steps += 1
+        return steps
+
+    assert [pause() for _ in range(7)] == [3, 6, 12, 24, 48, 64, 64]
+    made.note_move(CC, has_arrived=True)
+    assert pause() == 3
+
+
+def test_the_history_is_bounded():
+    made = history(1, 1, 1)
+    for n in range(MAX_KINDS):
+        made.add(0.0, (n, "other"), Step(1, 0.0))
+    assert made.predict(0.0, CC) is None
