@@ -27,6 +27,7 @@ from mig import logs, process_names, spawn, standby, timeouts, wire
 from mig.agent.resources.fileserver_queries import QueryClient
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
+from mig.homefs import parking
 from mig.homefs.callers import default_answer
 from mig.homefs.coherence.mappings import never_mapped
 from mig.homefs.guest import Guest
@@ -37,6 +38,7 @@ from mig.homefs.reopen import refused
 from mig.homefs.server import HomeServer
 from mig.homefs.special.service_sockets import no_proxies
 from mig.kernel import libc, openers
+from mig.kernel.ready import readable
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.os_errors import explain_exception, failure, shortage
@@ -203,6 +205,8 @@ def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, cont
             reply = f.Failed(error=explain_exception(e).to_wire())  # the guest would not survive our exit
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
+            return
+        if reply == f.Parked(done=True) and not readable(control, seconds=parking.LINGER_S) and not server.park_rest():
             return
 
 

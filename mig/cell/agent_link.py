@@ -85,16 +85,18 @@ class AgentLink:
         files = [f"{path}: a file that it may not open so" for path in answer.files]
         return files + [f"{name}: a network socket that is not its own" for name in answer.sockets]
 
-    async def compare_clocks(self, *, at_home: bool) -> clocks.Pair:
+    async def compare_clocks(self, *, at_home: bool, is_new: bool = False) -> clocks.Pair:
         """Return the offsets, in nanoseconds, of the guest's monotonic and boot clocks from this node's. No other task may be reading.
 
-        The sample with the shortest round trip is used. Errors accumulate over many moves, so a slow node takes more samples.
+        The sample with the shortest round trip is used. Errors accumulate over many moves, so a slow node takes more samples. A guest
+        that ``is_new`` has read no clock yet, and needs few.
         """
         if at_home:
             return (await self.talk(AskClocks(), Clocks)).ahead
         best, found = 1 << 62, (0, 0)
-        for i in range(_MAX_SAMPLES):
-            if i >= _MIN_SAMPLES and best < _QUICK_NS:
+        least, most = (2, _MIN_SAMPLES) if is_new else (_MIN_SAMPLES, _MAX_SAMPLES)
+        for i in range(most):
+            if i >= least and best < _QUICK_NS:
                 break
             sent = time.monotonic_ns()
             m = await self.talk(AskClocks(), Clocks)

@@ -197,7 +197,7 @@ class DestinationKeeper(KeeperBase):
             if self.mode == "remote":  # first, because the relay is still starting
                 self._namespace, self._no_network = cells.take(self.request.network)
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
-            self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
+            self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id, is_new=self.request.start is not None)
             channels = self.proxies.connect(lambda e: agent_link.connect(self.home, self.request, kind="channel", id=e.id))
             await all_of(channels, *([self.children.reserve(self.agent)] if self.request.children else []))
             if self.home.id == self.node.id:

@@ -70,6 +70,10 @@ class InodeNumbers:
         self._taken.add(number)
         return number
 
+    def claim(self, key: tuple[int, int]) -> None:
+        """Record again that the file ``key`` has its own number, after the owners were cleared."""
+        self._owners.claim(key[1], (key[0], 0))
+
     def is_displaced(self, key: tuple[int, int], number: int) -> bool:
         """Return whether the stored file ``key`` has got ``number`` because another file has its own."""
         return number != self.origins.get(key, key)[1] + _NEW * bool(self.origins and key not in self.origins)

@@ -9,7 +9,7 @@ import os
 import queue
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Protocol
 
@@ -141,10 +141,13 @@ class Mount:
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._watches = WatchLayer(self.nodes, self.handles)
-        self._host_cache = HostCacheLayer(
-            self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
-            lambda: bool(server.undo_log.retained.names), self._lags,
-        )  # fmt: skip
+        if self._is_inherited:
+            self._host_cache.rebind(self.operations)
+        else:
+            self._host_cache: HostCacheLayer = HostCacheLayer(
+                self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
+                lambda: bool(server.undo_log.retained.names), self._lags,
+            )  # fmt: skip
         self._write_behind = WriteBehindLayer(
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
@@ -168,15 +171,23 @@ class Mount:
             return False
         self._prefetch.stop()
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)
+        self.operations.keeper_answers = False
+        if not self.park_nodes(but=self.nodes.lingering()):
+            return False
+        self._end()
+        return True
+
+    def park_nodes(self, but: Collection[int] = ()) -> bool:
+        """Revoke what the host has cached of all nodes ``but`` these, and park them.  Returns False if the host does not confirm."""
         self._changes.catch_up()
         stale = self.nodes.stale_entries()
-        messages = self._host_cache.all_stale() + [invalidate.stale_name(*name) for s in stale for name in s.names]
+        messages = self._host_cache.all_stale(but) + [invalidate.stale_name(*name) for s in stale for name in s.names]
         self.invalidator.notify(messages, in_order=False)
-        if not self.expire():
+        if not self.expire(but=but):
             return False
         self.nodes.forget_stale(stale)
-        self._end()
-        self.nodes.park()
+        self.nodes.park(but)
+        self._changes.files.close_probes({node.key for number in but if (node := self.nodes.by_id.get(number)) is not None})
         return True
 
     def unpark(self, server: SharedState) -> None:
@@ -314,16 +325,16 @@ class Mount:
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
             self.invalidator.notify(names, in_order=False)
 
-    def expire(self, *, heard: bool = True) -> bool:
-        """Expire the host's cached entries and attributes, and return whether it confirmed in time.  Without ``heard``, watched
-        directories are skipped.
+    def expire(self, *, heard: bool = True, but: Collection[int] = ()) -> bool:
+        """Expire the host's cached entries and attributes, and return whether it confirmed in time.  The nodes ``but`` are skipped, and
+        without ``heard`` so are watched directories.
 
         Before Linux 6.2 the host cannot expire entries, so this waits until they time out.
         """
         same, changed = self.operations.opened_ahead()
         if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
             return False
-        names, nodes, last = self.nodes.cached_metadata(heard=heard)
+        names, nodes, last = self.nodes.cached_metadata(heard=heard, but=but)
         nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
             time.sleep(max(0.0, last - time.monotonic()))

@@ -89,6 +89,7 @@ class Node:
     used: int = 0
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking
+    mount: int = 0  # the ID of its descriptor's mount, once parking has asked
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent

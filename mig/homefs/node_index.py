@@ -6,10 +6,11 @@ import errno
 import os
 import stat
 import threading
+from collections.abc import Collection
 
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
-from mig.homefs.parking import ParkedNodes
+from mig.homefs.parking import ParkedNodes, may_linger, permanent_mounts
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -99,10 +100,28 @@ class NodeIndex:
             self._open -= 1
             os.close(node.fd)
 
-    def park(self) -> None:
-        """Park all nodes that have a name (:mod:`mig.homefs.parking`).  No file may be open, and no entry or attribute cached."""
+    def lingering(self) -> set[int]:
+        """Return the nodes that need not be parked yet (:mod:`mig.homefs.parking`), which include the directories above each."""
+        mounts, below = permanent_mounts(), dict[int, list[Node]]()
         with self._lock:
-            for node in [n for n in self._by_key.values() if n.id != ROOT_ID and not n.handles]:
+            for node in self._by_key.values():
+                below.setdefault(node.parent, []).append(node)
+            found = [ROOT_ID]
+            for number in found:
+                found += [node.id for node in below.get(number, ()) if node.id != ROOT_ID and may_linger(node, mounts)]
+        return set(found)
+
+    def claim_numbers(self) -> None:
+        """Claim the inode numbers of the nodes that are not parked for the next guest, which will use them without a lookup."""
+        with self._lock:
+            for node in self._by_key.values():
+                if node.number == node.key[1]:
+                    self.numbers.claim(node.key)
+
+    def park(self, but: Collection[int]) -> None:
+        """Park the other nodes that have a name (:mod:`mig.homefs.parking`).  None may be open, or have its entry or attributes cached."""
+        with self._lock:
+            for node in [n for n in self._by_key.values() if n.id != ROOT_ID and not n.handles and n.id not in but]:
                 del self._by_key[node.key]
                 self.numbers.free(node.number)
                 self._open -= node.fd >= 0
@@ -180,5 +199,5 @@ class NodeIndex:
         if (st.st_dev, st.st_ino) != node.key:
             os.close(fd)
             raise OSError(errno.ESTALE, "another file has taken the name")
-        node.fd = fd
+        node.fd, node.mount = fd, 0
         self._opened_one()

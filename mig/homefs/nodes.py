@@ -145,7 +145,7 @@ class NodeTable(CachedMetadata):
                 node.lent = node.lent and lent
                 node.parent, node.name = parent, name
                 if node.fd < 0:
-                    node.fd = fd
+                    node.fd, node.mount = fd, 0
                     self._opened_one()
                 else:
                     if self._synthetic.outside.get(key) == pinned:  # one inode on two mounts: keep the one that the guest may write through

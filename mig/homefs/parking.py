@@ -3,6 +3,9 @@
 A parked node has no descriptor, so home can unmount its file system, and frees its space when it is deleted. Its inode number may
 therefore pass to another file. The host has expired all entries, and reaches a node again only by a lookup, which revives it if it is
 certainly the same file.
+
+For :data:`LINGER_S`, directories and the system's files are not parked yet, and stay cached and watched as if the guest still ran. They
+are on mounts that cannot be unmounted anyway.
 """
 
 from __future__ import annotations
@@ -12,9 +15,27 @@ import stat
 
 from mig.homefs.guest import Key
 from mig.homefs.node import Node, Version, settled, version
+from mig.kernel import mount_api
 
 MAX_NODES = 50_000
 """Maximum number of nodes of a mount that is parked."""
+LINGER_S = 5.0
+_PERMANENT = ("/", "/usr")
+
+
+def permanent_mounts() -> set[int]:
+    """Return the IDs of the mounts that the system itself keeps busy."""
+    return {mount_api.place(path)[0] for path in _PERMANENT}
+
+
+def may_linger(node: Node, mounts: set[int]) -> bool:
+    """Return whether home would notice nothing of this node's descriptor. That of a user's file could hold its space after a deletion."""
+    if node.fd < 0 or node.handles or node.lent or node.virtual or node.number != node.key[1] or not node.has_stable_name:
+        return False
+    if node.regular and node.passable[1]:
+        return False
+    node.mount = node.mount or mount_api.place(f"/proc/self/fd/{node.fd}")[0]
+    return node.mount in mounts
 
 
 class ParkedNodes:
@@ -27,6 +48,7 @@ class ParkedNodes:
         """Park ``node``, and close its descriptor."""
         kind, fd, node.fd, node.parked = stat.S_IFMT(node.passable[0]), node.fd, -1, True
         node.attrs_until = node.bare_until = 0.0
+        node.mount = 0
         if fd < 0:
             return
         try:

@@ -362,17 +362,28 @@ class HomeServer:
         if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
             return False
         self._token = os.urandom(p.TOKEN_SIZE)
-        self.changes.remove_all()
         self.descriptions.take(0, {})
         self.own_pipes.clear()
         self.number_owners.clear()
+        mounts[0].nodes.claim_numbers()
         self.database_origins.clear()
         self.held.close()
         self.held, self.guest_locks = OriginalFiles(), GuestLocks(self.listener.warn)
         return True
 
+    def park_rest(self) -> bool:
+        """Park the nodes that have lingered since :meth:`park`, and stop watching home.  Returns whether that succeeded."""
+        if not all([mount.park_nodes() for mount in self.mounts()]):
+            return False
+        self.changes.remove_all()
+        self.number_owners.clear()
+        return True
+
     def unpark(self, token: bytes, deputy_pid: int) -> str:
-        """Serve the next guest.  Returns the ID of the parked mount, or "" if that has ended."""
+        """Serve the next guest.  Returns the ID of the parked mount, or "" if that has ended.  Raises :class:`MigError`."""
+        self.changes.catch_up()
+        if any(mount.nodes.stale_entries() for mount in self.mounts()) and not self.park_rest():
+            raise MigError("the host does not confirm that it has dropped the names that have changed")
         self._token = token
         self.sharing.set_guest(deputy_pid)
         with self._lock:

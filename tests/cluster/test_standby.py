@@ -124,9 +124,32 @@ def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
     lab.run("n1", "echo old > a.h; echo data > fs/input; sleep 0.1", USER, cwd=AT, check=True)
     away(lab, "cat a.h a.h a.h fs/input; exec 3>fs/output 4>lock; echo result >&3; flock 4")
     server = child(idle(lab, "n1")[0], FILE_SERVER)
-    assert [name for name in procfs.targets([server])[server].values() if name.startswith(("/usr", "/var", "/etc", "/#"))] == []
+
+    def held(*tops: str) -> list[str]:
+        return [name for name in procfs.targets([server])[server].values() if name.startswith(tops)]
+
+    assert held(f"{AT}/", "/#") == []
     lab.run("n1", f"cd {AT}; flock -n lock true && echo new | dd status=none oflag=nonblock of=a.h && umount fs", check=True)
     assert away(lab, "cat a.h; ls fs") == "new\n"
+    lab.wait_for(lambda: not held("/usr", "/var", "/etc"), "the system's files are parked too")
+
+
+@pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.thorough)])
+def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(lab: Any, seeds: int) -> None:
+    """Each change follows a job at once, while root's files and all directories linger."""
+    top = f"/usr/include/standby-{seeds}"
+    changes = [
+        "echo two 1<> a.h", "echo 3 > new; mv new a.h", "echo 4 > missing.h", "mv d e; mkdir d; echo 5 > d/b.h", "chmod 600 a.h",
+        "chmod 644 a.h; rm missing.h", "chmod 700 d", "chmod 755 d; mount -t tmpfs none d", "umount d", "mount --bind e d", "umount d",
+        "ln -sfn d/b.h link.h", "ln a.h e/twin; echo 6 >> e/twin", "rm -r d; echo 7 > d", "cp /bin/false program",
+    ]  # fmt: skip
+    make = "mkdir d; echo one > a.h; echo b > d/b.h; ln -s a.h link.h; cp /bin/true program; sleep 0.1"
+    lab.run("n1", f"mkdir {top}; cd {top}; {make}", check=True)
+    show = f"cd {top}; for _ in 1 2 3; do cat a.h d/b.h missing.h link.h || :; ./program || echo no; done 2>&1; stat -c '%n %i %s %a' *"
+    for change in changes[:seeds]:
+        away(lab, show)
+        lab.run("n1", change, cwd=top, check=True)
+        assert away(lab, show) == lab.run("n1", show, USER).stdout, change
 
 
 def test_a_later_job_has_network_locks_and_a_shared_offset(lab: Any) -> None:

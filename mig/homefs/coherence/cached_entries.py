@@ -82,8 +82,8 @@ class CachedEntries:
         """Return the node of each recorded entry, as the host knows it."""
         return {name: node for name, (_, node) in self._names.items()}
 
-    def take(self, spared: Callable[[int], bool]) -> dict[Name, float]:
-        """Remove and return all entries with their expiry times, except those in directories that are ``spared``."""
-        names = {name: until for name, (until, _) in self._names.items() if not spared(name[0])}
+    def take(self, spared: Callable[[int, int], bool]) -> dict[Name, float]:
+        """Remove and return all entries with their expiry times, except those whose directory and node are ``spared``."""
+        names = {name: until for name, (until, node) in self._names.items() if not spared(name[0], node)}
         self._names = {name: v for name, v in self._names.items() if name not in names}
         return names

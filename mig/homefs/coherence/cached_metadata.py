@@ -7,7 +7,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -295,19 +295,19 @@ class CachedMetadata(NodeIndex):
                 out[parent, name] = self._path(parent, name)
         return out
 
-    def cached_metadata(self, *, heard: bool = True) -> tuple[list[Name], dict[int, float], float]:
+    def cached_metadata(self, *, heard: bool = True, but: Collection[int] = ()) -> tuple[list[Name], dict[int, float], float]:
         """Return the entries that the host may have cached, the expiry time of each node's cached attributes, and the latest expiry
         (monotonic).
 
         Without ``heard``, watched directories and their entries are left out.  Files always count: they can change through another link
-        or a mapping.
+        or a mapping.  The nodes ``but`` are left out too, with the entries between them.
         """
         now = time.monotonic()
         with self._lock:
             heard_of = set() if heard else {n.id for n in self.by_id.values() if self._changes.reports_all(n.key)}
-            granted = self._entries.take(heard_of.__contains__)
+            granted = self._entries.take(lambda directory, node: directory in heard_of or (directory in but and node in but))
             names = [k for k, until in granted.items() if until > now and k[0] in self.by_id]
-            nodes = {n.id: n.attrs_until for n in self.by_id.values() if n.attrs_until > now and n.id not in heard_of}
+            nodes = {n.id: n.attrs_until for n in self.by_id.values() if n.attrs_until > now and n.id not in heard_of and n.id not in but}
         return names, nodes, max([now, *granted.values(), *nodes.values()])
 
     def expired(self, nodes: dict[int, float]) -> None:

@@ -16,6 +16,7 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from mig.homefs.guest import Key
@@ -93,11 +94,11 @@ class FileWatches:
                 self._probes[file] = os.dup(fd), 0
         return True
 
-    def close_probes(self) -> None:
-        """Close all probes, which would keep their file systems busy."""
+    def close_probes(self, but: Collection[Key] = ()) -> None:
+        """Close the probes of all files ``but`` these, because they keep their file systems busy."""
         with self._lock:
-            while self._probes:
-                os.close(self._probes.popitem()[1][0])
+            for file in [file for file in self._probes if file not in but]:
+                self._close_probe(file)
 
     def _close_probe(self, file: Key) -> None:
         if file in self._probes:

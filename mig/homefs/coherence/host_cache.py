@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 
@@ -88,6 +88,11 @@ class HostCacheLayer:
         self._pinning = threading.Lock()
         operations.handles.pin = self._pin
 
+    def rebind(self, operations: Operations) -> None:
+        """Serve the mount's next guest, for which the host still has replies cached."""
+        self._o = operations
+        self._listings.rebind(operations)
+
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with the handlers of this layer."""
         own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
@@ -131,13 +136,14 @@ class HostCacheLayer:
             cached.revoked_at = time.monotonic()
         return [stale_file(number, attributes_only=True)]
 
-    def all_stale(self) -> list[bytes]:
-        """Return the invalidations that revoke everything."""
+    def all_stale(self, but: Collection[int] = ()) -> list[bytes]:
+        """Return the invalidations that revoke the replies for all nodes ``but`` these."""
         with self._lock:
-            directories, self._missing, self._names, files = self._missing, {}, 0, list(self._opens)
-            accessed, self._accessed = self._accessed, set()
-        stale = [stale_file(number, attributes_only=True) for number in (*directories, *accessed)]
-        return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale()
+            nodes, files = [*self._missing, *self._accessed], [number for number in self._opens if number not in but]
+            self._missing = {number: names for number, names in self._missing.items() if number in but}
+            self._accessed, self._names = self._accessed.intersection(but), sum(map(len, self._missing.values()))
+        stale = [stale_file(number, attributes_only=True) for number in nodes if number not in but]
+        return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale(but)
 
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
         """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""

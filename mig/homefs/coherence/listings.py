@@ -13,7 +13,7 @@ import itertools
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -60,6 +60,10 @@ class ListingLayer:
         self._busy_until: dict[int, float] = {}  # monotonic
         self._lock = threading.Lock()
 
+    def rebind(self, operations: Operations) -> None:
+        """Serve the mount's next guest."""
+        self._o = operations
+
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with the handlers of this layer."""
         own = {p.LOOKUP: self._lookup, p.UNLINK: self._unlink, p.RMDIR: self._unlink}
@@ -81,11 +85,12 @@ class ListingLayer:
             self._busy_until[number] = time.monotonic() + BUSY_S
         return [stale_file(number, attributes_only=True)]
 
-    def all_stale(self) -> list[bytes]:
-        """Return the invalidations that revoke all listings."""
+    def all_stale(self, but: Collection[int] = ()) -> list[bytes]:
+        """Return the invalidations that revoke the listings of all directories ``but`` these."""
         with self._lock:
-            listings, self._listings, self._names = self._listings, {}, 0
-        return [stale_file(number, attributes_only=True) for number in listings]
+            listings, self._listings = self._listings, {number: listing for number, listing in self._listings.items() if number in but}
+            self._names = sum(len(listing.names) for listing in self._listings.values())
+        return [stale_file(number, attributes_only=True) for number in listings if number not in but]
 
     def _make_room(self) -> None:
         if len(self._listings) < MAX_DIRECTORIES and self._names < MAX_NAMES:
