@@ -29,6 +29,8 @@ NAMES = {
     "mig.memory.source_main": "mig-page-source",
 }
 """Maps each helper's module to its command name, which the kernel limits to 15 bytes."""
+STANDBY = "mig-standby"
+"""The name of a helper that waits for its next guest."""
 
 
 def apply(module: str) -> None:

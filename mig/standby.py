@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Collection
 
-from mig import losses, spawn, wire
+from mig import losses, process_names, spawn, wire
 from mig.kernel import libc, priority, procfs
 from mig.kernel.ready import readable
 from mig.messages.migration import KeepersRequest
@@ -31,7 +31,7 @@ OPTION = "--standby-fd"
 """The option with a helper's socket to omdiscd. Without it, the helper exits with its guest."""
 KEY = "--standby-key"
 """The option with an agent's key (:func:`agent_key`)."""
-NAME = "mig-standby"
+NAME = process_names.STANDBY
 _PACKET, _FDS = 1 << 17, 8
 _THREADS_S = 1.0
 """Seconds for which a helper waits for its guest's last threads. Those that close a netfilter socket or a tracepoint take some 50 ms."""

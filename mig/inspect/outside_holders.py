@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import stat
@@ -10,6 +11,9 @@ from collections.abc import Collection, Iterator
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
+from mig.process_names import NAMES, STANDBY
+
+_MANY = 64
 
 
 class OutsideHolders:
@@ -82,6 +86,8 @@ class OutsideHolders:
                 fds = os.listdir(directory)
             except OSError:
                 continue  # it ended, or is not ours to look at
+            if len(fds) > _MANY and self._is_irrelevant(pid):
+                continue
             for fd in fds:
                 try:
                     target = os.readlink(f"{directory}/{fd}")
@@ -95,6 +101,14 @@ class OutsideHolders:
                     continue  # closed meanwhile
             if self._ptys:
                 self._found_terminal(pid)
+
+    def _is_irrelevant(self, pid: int) -> bool:
+        """Return whether ``pid`` is a file server that can have nothing of the tree. It has a descriptor for each file that it caches."""
+        with contextlib.suppress(ProcessLookupError):
+            if (status := procfs.status(pid)).uids[0] == 0:
+                wants_files = any(target.startswith("/") for target in (*self._by_name, *self._by_file, *self._unlinked))
+                return status.name == STANDBY or (status.name == NAMES["mig.agent.fileserver"] and not wants_files)
+        return False
 
     def _found_unlinked(self, pid: int, fd: int, target: str) -> None:
         device, ino = libc.identity(f"/proc/{pid}/fd/{fd}")
