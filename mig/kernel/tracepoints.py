@@ -12,6 +12,7 @@ import re
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -29,6 +30,9 @@ _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint'
 _DATA_HEAD = 1024
 _libc = ctypes.CDLL(None, use_errno=True)
 _anchors: dict[str, int] | None = None
+_closing: deque[int] = deque()
+"""The descriptors of :func:`close_later`, including the one that is being closed."""
+_closing_lock = threading.Lock()
 
 
 def keep_registered() -> None:
@@ -160,17 +164,32 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
 
 
 def close_later(fds: list[int]) -> None:
-    """Close, in a thread, descriptors whose release waits for an RCU grace period."""
-    if fds:
+    """Close, in a thread, descriptors whose release waits for an RCU grace period. The thread exits when none is left."""
+    with _closing_lock:
+        is_idle = not _closing
+        _closing.extend(fds)
+    if fds and is_idle:
         try:
-            threading.Thread(target=_close, args=(fds,), name="tracepoint", daemon=True).start()
+            threading.Thread(target=_close_all, name="tracepoint", daemon=True).start()
         except RuntimeError:  # no thread can be started
-            _close(fds)
+            _close_all()
 
 
-def _close(fds: list[int]) -> None:
-    for fd in fds:
-        os.close(fd)
+def _close_all() -> None:
+    is_done = False
+    while not is_done:
+        os.close(_closing[0])
+        with _closing_lock:
+            _closing.popleft()
+            is_done = not _closing
+
+
+def _forget_closing() -> None:
+    global _closing, _closing_lock
+    _closing, _closing_lock = deque(), threading.Lock()
+
+
+os.register_at_fork(after_in_child=_forget_closing)
 
 
 def has_field(event: str, name: str) -> bool:
