@@ -147,7 +147,8 @@ class Config:
     # sample has been taken and gossiped.
     balance_s: float = 1.5
     # A process is left alone until it is this old.  Most processes die young, and one that has run for a while is expected to run as long
-    # again.  Longer: fewer moves of processes that would have ended anyway; cost: short jobs stay where they were started.
+    # again.  Longer: fewer moves of processes that would have ended anyway; cost: short jobs stay where they were started.  A step of a job
+    # may move sooner if its predecessors show that it would get this old.
     min_age_s: float = 2.0
     # A process is left alone for this long after a move, and ten times as long after a failed one.  Longer: calmer; cost: slower
     # corrections.  Three seconds are two decisions.
