@@ -223,7 +223,7 @@ __attribute__((used)) void deputy(L *sp)
 			if (size <= 0 && is_child)
 				finish(SIGKILL);
 			else if (size <= 0)
-				fds[1].fd = -1; /* impossible while we hold a copy of the agent's end; just wait for signals */
+				fds[1].fd = -1; /* our agent has died; omdiscd reports the loss, and kills us */
 			else if (order.op == 'Z') {
 				if (!order.b || !(unacknowledged || has_pending_sigcont()))
 					stop(order.a);

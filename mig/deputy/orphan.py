@@ -22,7 +22,7 @@ def is_deputy(pid: int) -> bool:
 def end(pid: int, start: int) -> bool:
     """Send SIGKILL to the deputy ``pid`` with start time ``start`` (in ticks). Return False if there is no such deputy.
 
-    An orphaned deputy never sees EOF, because it holds a copy of the agent's end of the link for a successor agent.
+    An orphaned deputy does not exit by itself: omdiscd first reports the loss, or another agent takes over its link.
     """
     who = ProcessId(pid, start, pidfd.boot_id())
     try:
