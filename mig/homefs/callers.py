@@ -43,6 +43,8 @@ STALE_END, OVERWROTE_END = "appended", "overwrote"
 """Reports that the thread's write went to the host's end of the file, which is not home's, with or without O_APPEND. On the host it ends
 at offset ``name``. The answer is whether it is an append with so many buffers that the host may split it.
 """
+REPORT_BURST, REPORT_INTERVAL_S = 8, 1.0
+"""For each thread and file, home reports at least this many such writes in a row, and then one per interval."""
 READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
 RENAMED = "renamed"

@@ -43,6 +43,11 @@ def hello(mountpoint: str, device: int, previous: int, *, restored: bool = False
         return -1
 
 
+def only_appends(flags: int) -> bool:
+    """Return whether an open file with these flags never reads or writes at its offset."""
+    return flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
+
+
 def bind(fd: int, index: int) -> None:
     """Bind the open file ``fd`` to the shared description ``index``.  Raises ``FileNotFoundError`` if they are different files."""
     _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
@@ -78,6 +83,12 @@ def describe_missed_seek(path: str) -> str:
     """Return the warning for a guest that calls lseek(2) on a file whose shared position has diverged."""
     what = f"it has set or asked for its position in {path}, which other processes move too, and may have used another offset than at home"
     return f"{what}; give it a file of its own, or run it at home (mosrun -h)"
+
+
+def describe_split_append(path: str) -> str:
+    """Return the warning for a guest whose host has split an append to a file that others append to as well."""
+    what = f"another process may have appended to {path} in the middle of one of its writes"
+    return f"{what}; lock that file, or run it at home (mosrun -h)"
 
 
 def _call(fd: int, command: int, first: int, second: int) -> tuple[int, int]:

@@ -19,12 +19,21 @@ def now(ahead: Pair = (0, 0)) -> Pair:
     return time.monotonic_ns() + ahead[0], time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ahead[1]
 
 
+def monotonic_offset() -> int:
+    """Return by how much our monotonic clock is ahead of the tracepoints'. Not valid after :func:`offset_children`."""
+    return _offsets()["monotonic"] if _OFFSETS.exists() else 0
+
+
+def _offsets() -> dict[str, int]:
+    return {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, _OFFSETS.read_text().splitlines())}
+
+
 def offset_children(ahead: Pair) -> None:
     """Put future children into a new time namespace whose clocks are ``ahead`` of ours; nothing on a kernel without time namespaces."""
     if not _OFFSETS.exists():
         return
     libc.unshare(libc.CLONE_NEWTIME)
     # Offsets count from the initial namespace, and a new one starts with those of its creator.
-    ours = {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, _OFFSETS.read_text().splitlines())}
+    ours = _offsets()
     totals = {name: ours[name] + ns for name, ns in zip(_NAMES, ahead, strict=True)}
     _OFFSETS.write_text("".join(f"{name} {ns // 10**9} {ns % 10**9}\n" for name, ns in totals.items()))

@@ -104,3 +104,41 @@ def test_an_append_of_more_buffers_than_one_request_takes_is_reported(guest: Ser
     home.do("os.write(log, b'bbb')")
     guest.do("os.writev(fd, [b'c'] * 600)")
     assert guest.end() == 0 and guest.last_words().count(f"appended to {LOG} in the middle") == 1
+
+
+def _contend(guest: Servant, home: Servant) -> None:
+    """Have both append in turns, more often than the keeper inspects single appends."""
+    guest.do("f = open(LOG, 'ab', 0); f.write(b'a')")
+    for _ in range(10):
+        home.do("os.write(log, b'bbb')")
+        guest.do("f.write(b'c'); f.write(b'c')")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("then", "warning"),
+    [
+        ("f.write(b'c'); f.tell()", "asked for its position in"),
+        ("f.write(b'c'); f.tell(); [f.seek(0, 2) for _ in range(1000)]", "asked for its position in"),
+        ("os.writev(f.fileno(), [b'c'] * 600)", "may have appended to"),
+        ("f.seek(0, 2); f.tell()", ""),
+        ("f.close(); [open('/etc/passwd').read() for _ in range(200)]", ""),
+        ("os.dup2(os.open('/etc/passwd', os.O_RDONLY), f.fileno()); f.tell()", ""),
+    ],
+)
+def test_every_contended_append_is_checked(guest: Servant, home: Servant, then: str, warning: str) -> None:
+    _contend(guest, home)
+    guest.do(then)
+    assert guest.end() == 0
+    said = guest.last_words()
+    assert f"{warning} {LOG}" in said if warning else said == ""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("first", ["f.seek(0, 2)", "fd = f.fileno(); f.close(); f = open(LOG, 'ab', 0); assert f.fileno() == fd"])
+def test_the_check_resumes_after_a_right_offset(guest: Servant, home: Servant, first: str) -> None:
+    _contend(guest, home)
+    guest.do(first)
+    home.do("os.write(log, b'bbb')")
+    guest.do("f.write(b'c'); f.tell()")
+    assert guest.end() == 0 and f"asked for its position in {LOG}" in guest.last_words()

@@ -10,8 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from mig import losses
 from mig.cell.guest import Guest
-from mig.cell.resources.local_calls import StaleOffsets
-from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.stale_appends import MAX_BUFFERS
 from mig.cell.resources.tracers import Tracers
 from mig.homefs.callers import (
     AT_OFFSET,
@@ -52,8 +51,6 @@ _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
 _LSEEK, _PWRITEV = 8, 296
-_MAX_BUFFERS = 128
-"""The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
 _NO_OFFSET = (1 << 64) - 1
 
 
@@ -66,7 +63,7 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
     try:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             if m.what != READS_PID:
-                on = await _evaluate(guest, m, tracers.stale_offsets, tracers.offset_queries)
+                on = await _evaluate(guest, m, tracers)
             elif tracers.probes is not None:
                 await tracers.probes.report({m.size}, from_file=True)
     except Exception as e:
@@ -75,7 +72,7 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
     await tell(Answer(id=m.id, on=on))
 
 
-async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: OffsetQueries | None) -> bool:
+async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
     if m.what == LOCKED_DIRECTORY:
         return await asyncio.to_thread(_has_locked_directory, guest.pids())
     if m.what == RENAMED:
@@ -88,11 +85,12 @@ async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: Off
     if m.what == MUST_NOT_ENTER:
         return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
     if m.what == STALE_OFFSET:
-        await asyncio.to_thread(offsets.watch, m.tid, m.ino)
+        await asyncio.to_thread(tracers.stale_offsets.watch, m.tid, m.ino)
         return False
     if m.what == STALE_END:
-        await asyncio.to_thread(offsets.watch_append, m.tid, m.ino, m.size)
-        return (call := await _call(m.tid)).nr in (_WRITEV, _PWRITEV, _PWRITEV2) and call.args[2] > _MAX_BUFFERS
+        if (call := await _call(m.tid)).nr in (_WRITE, _WRITEV, _PWRITEV2):
+            await asyncio.to_thread(tracers.stale_appends.watch, m.tid, call.args[0] & 0xFFFFFFFF, m.ino)
+        return call.nr in (_WRITEV, _PWRITEV, _PWRITEV2) and call.args[2] > MAX_BUFFERS
     if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
         return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
     call = await _call(m.tid)
@@ -112,8 +110,8 @@ async def _evaluate(guest: Guest, m: Caller, offsets: StaleOffsets, queries: Off
     if m.what == BY_NAME:
         return await asyncio.to_thread(_uses_name, call, m.tid)
     on = m.what == (AT_POSITION if _uses_position(call, m.tid, m.ino) else AT_OFFSET)
-    if on and queries is not None:
-        queries.note_user(pid)
+    if on and tracers.offset_queries is not None:
+        tracers.offset_queries.note_user(pid)
     return on
 
 

@@ -16,7 +16,6 @@ log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
-_MAX_APPENDS = 16
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -59,7 +58,7 @@ class StaleOffsets:
     """
 
     def __init__(self) -> None:
-        self._counters: dict[tuple[int, ...], tuple[Counter, str]] = {}  # by PID, inode and an append's offset, with the file's path
+        self._counters: dict[tuple[int, int], tuple[Counter, str]] = {}  # by PID and inode, with the file's path
 
     def watch(self, tid: int, ino: int) -> None:
         """Count the calls of the process of ``tid`` on its descriptors of the file ``ino``. Blocking. Raises ``ProcessLookupError``."""
@@ -70,24 +69,14 @@ class StaleOffsets:
             if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
                 self._counters[pid, ino] = counter, found[0].target
 
-    def watch_append(self, tid: int, ino: int, offset: int) -> None:
-        """Count the calls of ``tid`` that return ``offset``, where the host wrongly takes its append to have ended. Like :meth:`watch`."""
-        paths = [d.target for d in procfs.descriptors(tid).values() if d.ino == ino and d.target.startswith("/")]
-        if not paths or (tid, ino, offset) in self._counters:
-            return
-        if counter := _count("syscalls/sys_exit_lseek", f"ret == {offset}", threads=[tid], until_exec=True):
-            self._counters[tid, ino, offset] = counter, paths[0]
-
     def take(self) -> set[str]:
         """Return the paths of the files with such a call since the last time."""
         paths = set()
-        counters = self._counters.copy()
-        outdated = [key for key in counters if key[2:]][:-_MAX_APPENDS]
-        for key, (counter, path) in counters.items():
+        for key, (counter, path) in self._counters.copy().items():
             has_exited = procfs.state(key[0]) in (None, "Z")
             if counter.read():
                 paths.add(path)
-            if has_exited or path in paths or key in outdated:
+            if has_exited or path in paths:
                 self._counters.pop(key)[0].close()
         return paths
 

@@ -10,6 +10,7 @@ from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.local_calls import StaleOffsets
 from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter
@@ -24,7 +25,7 @@ class Tracers:
 
     def __init__(self, node: str) -> None:
         self._calls = CallWarnings(node)
-        self.stale_offsets = StaleOffsets()
+        self.stale_offsets, self.stale_appends = StaleOffsets(), StaleAppends()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.watches: WatchMonitor | None = None
@@ -59,10 +60,11 @@ class Tracers:
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
-        return [*self._calls.take(), *map(ioctls.describe_missed_seek, self.stale_offsets.take())]
+        return [*self._calls.take(), *map(ioctls.describe_missed_seek, self.stale_offsets.take()), *self.stale_appends.take()]
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
+        self.stale_appends.close()
         for tracer in (self._calls, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
             if tracer is not None:
                 tracer.close()

@@ -13,15 +13,15 @@ import time
 from collections.abc import Callable
 from functools import partial, update_wrapper
 
+from mig.homefs import ioctls
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.callers import OVERWROTE_END, STALE_END, AskCaller
+from mig.homefs.callers import OVERWROTE_END, REPORT_BURST, REPORT_INTERVAL_S, STALE_END, AskCaller
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, Request
 
-_BURST, _INTERVAL_S = 8, 1.0
-"""The keeper inspects this many such writes in a row, and then one per interval. A program that depends on them does so at each."""
+_MAX_BUCKETS = 4096
 
 
 class AppendLayer:
@@ -29,7 +29,7 @@ class AppendLayer:
 
     def __init__(self, operations: Operations, ask: AskCaller) -> None:
         self._o, self._ask = operations, ask
-        self._due: dict[int, float] = {}  # by node: a token bucket, as the time from which it has a token
+        self._due: dict[tuple[int, int], float] = {}  # by node and thread: a token bucket, as the time from which it has a token
         self._torn: set[int] = set()
 
     def wrap(self, table: Table) -> Table:
@@ -49,7 +49,7 @@ class AppendLayer:
             return reply
         if appends:
             self._check_torn(f, offset, size, end, is_direct=bool(flags & p.LOCKOWNER))
-        if (offset != end if appends else offset < end) and self._o.keeper_answers and self._take_token(node.id):
+        if (offset != end if appends else offset < end) and self._o.keeper_answers and self._take_token((node.id, r.pid)):
             what = STALE_END if appends else OVERWROTE_END
             return Deferred(partial(self._after_query, what, r.pid, f, node.number, offset + size), complete)
         return reply
@@ -66,16 +66,16 @@ class AppendLayer:
         if f.node not in self._torn:
             self._torn.add(f.node)
             with contextlib.suppress(FileNotFoundError):  # the mount has ended
-                what = f"another process may have appended to {os.readlink(f'/proc/self/fd/{f.fd}')} in the middle of one of its writes"
-                self._o.warn(f"{what}; lock that file, or run it at home (mosrun -h)")
+                self._o.warn(ioctls.describe_split_append(os.readlink(f"/proc/self/fd/{f.fd}")))
 
-    def _take_token(self, node: int) -> bool:
+    def _take_token(self, bucket: tuple[int, int]) -> bool:
         now = time.monotonic()
-        if (due := max(self._due.get(node, -_BURST * _INTERVAL_S), now - _BURST * _INTERVAL_S)) > now:
+        full = now - REPORT_BURST * REPORT_INTERVAL_S
+        if (due := max(self._due.get(bucket, full), full)) > now:
             return False
-        if len(self._due) > 2 * len(self._o.nodes.by_id):
+        if len(self._due) > _MAX_BUCKETS:
             self._due.clear()
-        self._due[node] = due + _INTERVAL_S
+        self._due[bucket] = due + REPORT_INTERVAL_S
         return True
 
     def _check_torn(self, f: OpenFile, offset: int, size: int, end: int, *, is_direct: bool) -> None:
