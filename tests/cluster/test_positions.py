@@ -90,3 +90,28 @@ def test_a_last_seek_that_cannot_be_repeated_at_home_is_a_loss(lab: Any) -> None
         assert p.parent.ask("child.stdin.close() or child.wait()") == os.EX_IOERR
         (event,) = lab.events("n1", kind="error", pid=p.pid)
         assert event["error"].startswith(f"on n2, its last offset in {path} did not reach home") and "mosrun -h" in event["error"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("access", ["os.O_RDWR", "os.O_RDONLY"])
+def test_input_from_an_appending_descriptor_is_read_once(lab: Any, access: str) -> None:
+    with pair(lab, f"{access} | os.O_APPEND", "abcdefghijkl") as (p, _):
+        got = b""
+        for to in ("n2", "n3", "home"):
+            p.move(to)
+            got += p.here("os.read(FD, 1)") + p.there("os.read(FD, 1)") + p.here("os.read(FD, 1)") + p.there("os.read(FD, 1)")
+        assert got == b"abcdefghijkl"
+        p.end()
+
+
+@pytest.mark.thorough
+def test_an_append_moves_the_shared_position_to_the_end(lab: Any) -> None:
+    with pair(lab, "os.O_RDWR | os.O_APPEND", "abc") as (p, path):
+        p.move("n2")
+        assert p.there("os.pwrite(FD, b'd', 0)") == 1 and p.here("os.read(FD, 1)") == b"a"
+        assert p.there("os.write(FD, b'e')") == 1 and p.here("os.read(FD, 9)") == b""
+        p.here("os.write(FD, b'f'), os.lseek(FD, 1, os.SEEK_SET)")
+        assert p.there("os.read(FD, 2)") == b"bc"
+        assert p.there("os.write(FD, b'g'), os.lseek(FD, 0, os.SEEK_SET), os.read(FD, 9)")[2] == b"abcdefg"
+        p.end()
+        assert p.here("os.lseek(FD, 0, os.SEEK_CUR)") == 7 and file_text(lab, path) == "abcdefg"

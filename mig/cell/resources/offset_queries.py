@@ -15,6 +15,7 @@ from pathlib import Path
 
 from mig.cell.resources import local_calls
 from mig.homefs.inode_numbers import may_be
+from mig.homefs.ioctls import only_appends
 from mig.kernel import procfs
 from mig.model import SharedFile
 
@@ -29,7 +30,7 @@ class OffsetQueries:
     """Records the calls of lseek(2) in ``cgroup`` on the files ``shared``. All methods block, and may be called from any thread."""
 
     def __init__(self, cgroup: Path, shared: Iterable[SharedFile]) -> None:
-        files = [f for f in shared if not f.flags & os.O_APPEND and f.fd < _SEEK - _QUERY]
+        files = [f for f in shared if not only_appends(f.flags) and f.fd < _SEEK - _QUERY]
         self._inodes = {f.ino for f in files}
         self._inputs = {f.fd: f.ino for f in files if f.flags & os.O_ACCMODE != os.O_WRONLY}
         self._fds = {0, 1, 2, *(f.fd for f in files)}

@@ -42,7 +42,7 @@ def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
     """
     marks = criu_offsets.marks(img)
     if marks and served > 0:
-        criu_offsets.add_flags(img, {i: ioctls.TO_BE_BOUND for i, m in marks.items() if not m.flags & os.O_APPEND})
+        criu_offsets.add_flags(img, {i: ioctls.TO_BE_BOUND for i, m in marks.items() if not ioctls.only_appends(m.flags)})
         return marks
     if appended := [i for i, m in marks.items() if m.at_end and m.flags & os.O_ACCMODE == os.O_WRONLY and _has_others(root, m)]:
         criu_offsets.add_flags(img, dict.fromkeys(appended, os.O_APPEND))
@@ -76,7 +76,7 @@ class SharedOffsets:
         self._fds: dict[int, int] = {}
         self._real, self._bound = set(marks), bind
         self._names = {i: m.name for i, m in marks.items()}
-        self._appending = {i for i, m in marks.items() if m.flags & os.O_APPEND}
+        self._appending = {i for i, m in marks.items() if ioctls.only_appends(m.flags)}
         self._given = any(m.name == GIVEN for m in marks.values())
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None

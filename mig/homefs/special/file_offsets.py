@@ -8,7 +8,7 @@ the real position; any other follows an lseek(2), which is repeated here.  pread
 alone, so the keeper is asked which call the thread is in, once for each run of consecutive requests, and for each read whose data
 would differ.
 
-A file with O_APPEND is bound for its locks. Its writes need no position, so it keeps the host's until the guest is frozen or exits.
+A write-only file with O_APPEND is bound for its locks. It needs no position, so it keeps the host's until the guest is frozen or exits.
 """
 
 from __future__ import annotations
@@ -153,6 +153,8 @@ class Cursor:
     """Where the last request began, if it was a read at the position."""
     runs: dict[int, tuple[int, bool]] = field(default_factory=dict)
     """By thread: where its last request ended, and whether that used the position."""
+    appenders: set[int] = field(default_factory=set)
+    """The threads whose last request was an append that moved the position."""
     random: int = 0
     has_diverged: bool = False
     """Whether the guest has used the position while home's differed from the host's, which is what lseek(2) tells the guest."""
@@ -168,8 +170,10 @@ class Cursor:
         d = self.description
         return tid not in self.watched and not d.seeks and offset == self.position != d.tell()
 
-    def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
+    def known(self, tid: int, offset: int, *, reads: bool, appends: bool) -> bool | None:
         """Return whether this request uses the file position, or None if the keeper must be asked."""
+        if appends:
+            return tid in self.appenders or None
         end, at_position = self.runs.get(tid, (-1, False))
         d = self.description
         if at_position and end == self.position:
@@ -250,7 +254,7 @@ class SharedPositions:
                 raise OSError(errno.ENOENT, "the name leads to another file now")
             self._bind(fh, d, second)
         elif fh in self._appending:
-            first, second = _settle_appending(self._appending[fh], first), 0
+            first, second = self._settle_appending(fh, first), 0
         else:
             first, second = self._settle(self._cursors[fh], first)
         return ioctls.OUT.pack(0, 0, 0, 0) + ioctls.ARGUMENTS.pack(first, second)
@@ -258,7 +262,20 @@ class SharedPositions:
     def _bind(self, fh: int, d: Description, position: int) -> None:
         f = self._o.handles.file(fh)
         f.inherited = d.fd
-        (self._appending if f.flags & os.O_APPEND else self._cursors)[fh] = Cursor(d, position)
+        is_direct = f.flags & ioctls.TO_BE_BOUND == ioctls.TO_BE_BOUND or (f.flags & os.O_RDWR and self._o.maps_direct)
+        (self._appending if f.flags & os.O_APPEND and not is_direct else self._cursors)[fh] = Cursor(d, position)
+
+    def _settle_appending(self, fh: int, offset: int) -> int:
+        """Hand the host's ``offset`` of a file with O_APPEND to home if the guest has moved it, and return the position at home."""
+        c = self._appending[fh]
+        d = c.description
+        if offset != c.position:
+            is_contended = d.tell() != c.position
+            if is_contended and not ioctls.only_appends(self._o.handles.file(fh).flags):
+                self._o.warn(ioctls.describe_missed_seek(d.name))
+            os.lseek(d.fd, *((0, os.SEEK_END) if is_contended else (offset, os.SEEK_SET)))  # the last append has left it at the end
+            c.position = offset
+        return d.tell()
 
     def _settle(self, c: Cursor, offset: int) -> tuple[int, int]:
         """Apply the last ``offset`` of a frozen or exited guest.  Returns the position at home, and the flags of :func:`ioctls.settle`."""
@@ -280,8 +297,9 @@ class SharedPositions:
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
             return inner(r)
         earlier = c.asking.get(r.pid)
-        at_position = c.known(r.pid, offset, reads=reads) if earlier is None else None
-        if at_position is not None and not (at_position and c.needs_watch(r.pid, offset)):
+        appends = not reads and bool(status_flags & os.O_APPEND)
+        at_position = c.known(r.pid, offset, reads=reads, appends=appends) if earlier is None else None
+        if at_position is not None and not (at_position and not appends and c.needs_watch(r.pid, offset)):
             return self._do(r, inner, c, reads=reads, at_position=at_position)
         done = c.asking[r.pid] = threading.Event()
         later = replace(r, body=memoryview(bytes(r.body)))
@@ -293,7 +311,7 @@ class SharedPositions:
                 if earlier is not None:
                     earlier.wait()
                 at_position = self._uses_position(later.pid, ino := self._o.nodes.get(later.node).number)
-                if at_position and c.needs_watch(later.pid, offset):
+                if at_position and not appends and c.needs_watch(later.pid, offset):
                     self._have_watched(c, later.pid, ino)
                 c.random = 0 if at_position else c.random + 1
                 result = self._do(later, inner, c, reads=reads, at_position=at_position)
@@ -336,21 +354,26 @@ class SharedPositions:
         raise OSError(errno.EIO, "the position is not known")
 
     def _do(self, r: Request, inner: Do, c: Cursor, *, reads: bool, at_position: bool) -> bytes:
-        fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
+        fh, offset, size, _, _, status_flags, _ = p.READ_IN.unpack_from(r.body)
+        appends = not reads and bool(status_flags & os.O_APPEND)
         with self._lock, c.description.lock:
             if self._closed:
                 raise OSError(errno.ENOTCONN, "the guest runs elsewhere now")
-            if at_position:
+            if at_position and appends:  # the host's size is no seek, and the position is the real end afterwards
+                c.description.seeks = False
+            elif at_position:
                 c.follow(offset)
             if reads:
                 reply = self._read(self._o.handles.file(fh), c.description if at_position else None, min(size, p.MAX_WRITE), offset)
                 done = len(reply)
             else:
-                reply = self._write(r, inner, c.description if at_position else None)
+                reply = self._write(r, inner, c.description if at_position else None, appends=appends)
                 done = p.WRITE_OUT.unpack(reply)[0]
             if len(c.runs) > 1024:  # threads that have ended
                 c.runs.clear()
+                c.appenders.clear()
             c.runs[r.pid] = offset + done, at_position
+            (c.appenders.add if appends and at_position else c.appenders.discard)(r.pid)
             if at_position:
                 c.position, c.read_from = offset + done, offset if reads else -1
             return reply
@@ -365,7 +388,7 @@ class SharedPositions:
         return data
 
     @staticmethod
-    def _write(r: Request, inner: Do, d: Description | None) -> bytes:
+    def _write(r: Request, inner: Do, d: Description | None, *, appends: bool) -> bytes:
         """Write through ``inner`` at the real offset, so that the undo log saves the data that is actually overwritten."""
         if d is None:
             reply = inner(r)
@@ -373,9 +396,10 @@ class SharedPositions:
             return reply
         fh, _, size, *rest = p.READ_IN.unpack_from(r.body)
         # At the end of the file write(2) is atomic against the others.  Within it the range is reserved first, to know where it lies.
-        appends = (offset := d.tell()) >= os.fstat(d.fd).st_size
+        before, end = d.tell(), os.fstat(d.fd).st_size
+        offset, appends = end if appends else before, appends or before >= end
         if not appends:
-            offset = os.lseek(d.fd, size, os.SEEK_CUR) - size
+            before = offset = os.lseek(d.fd, size, os.SEEK_CUR) - size
         body = p.READ_IN.pack(fh, offset, size, *rest) + r.body[p.READ_IN.size :]
         done = 0
         try:
@@ -386,16 +410,7 @@ class SharedPositions:
         finally:
             if not appends and done < size:
                 os.lseek(d.fd, done - size, os.SEEK_CUR)
-            d.used(offset, offset + done)
-
-
-def _settle_appending(c: Cursor, offset: int) -> int:
-    """Hand the host's ``offset`` of a file with O_APPEND to home if the guest has moved it, and return the position at home."""
-    d = c.description
-    if offset != c.position:  # if others have moved it too, the last append has left it at the end
-        os.lseek(d.fd, *((offset, os.SEEK_SET) if d.tell() == c.position else (0, os.SEEK_END)))
-        c.position = offset
-    return d.tell()
+            d.used(before, offset + done)
 
 
 def _follow_append(f: OpenFile, append: int) -> None:
