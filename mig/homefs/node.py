@@ -76,6 +76,7 @@ class Node:
     version: Version | None = None  # at the last close: what the host's page cache stands for
     has_timestamps: bool = False  # its version also changes with a write through a mapping, unlike on a tmpfs
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
+    executed: Version | None = None  # on a network file system: the last one that had no writer at home when it was started
     sent_version: Version | None = None  # of the attributes sent last
     sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since
     dropped: int = 0  # CTIME or MODSIZE: which of those the host's kernel has dropped, because the guest has changed them

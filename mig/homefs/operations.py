@@ -243,9 +243,14 @@ class Operations(NameOperations):
         is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         node.version = now if standing is CacheMode.UNKNOWN and node.has_timestamps else None
-        if flags & p.FMODE_EXEC and self._sharing.may_have_writer(node.key):
+        if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
+
+            def invalidate(then: Callable[[], None]) -> None:
+                node.executed = now if standing is CacheMode.UNKNOWN else None
+                self._invalidate(node.key, then)
+
             release = partial(self._release, node.id, p.OPEN_OUT.unpack(reply)[0])
-            return after_writers(self._sharing, node.key, reply, invalidate=partial(self._invalidate, node.key), release=release)
+            return after_writers(self._sharing, node.key, reply, invalidate=invalidate, release=release)
         if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
@@ -439,7 +444,7 @@ def _to_be_bound(r: Request, flags: int) -> bool:
 
 
 def _only_flushes(r: Request, flags: int) -> bool:
-    return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED) == p.ONLY_FLUSHED
+    return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED | ioctls.TO_BE_BOUND) == p.ONLY_FLUSHED
 
 
 def _sized(value: bytes, size: int) -> bytes:

@@ -236,12 +236,13 @@ class Openers:
 
 
 def others(
-    files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = (), readers: Collection[tuple[int, int]] = ()
-) -> dict[tuple[int, int], int]:
+    files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = (), readers: Collection[tuple[int, int]] = (),
+    *, only_writers: bool = False,
+) -> dict[tuple[int, int], int]:  # fmt: skip
     """Return, for each of these files (device, inode), one process that has it open for writing or mapped shared, if any does.
 
     This is one pass over /proc, about 10 ms on a desktop. ``but`` excludes processes, and ``only``, if given, limits the search. For the
-    files in ``readers``, read-only descriptors count too.
+    files in ``readers``, read-only descriptors count too. With ``only_writers``, mappings of such descriptors do not.
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
@@ -252,7 +253,8 @@ def others(
             modes = {f"fd/{fd}": _mode(f"/proc/{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd")}
             links = [(link, files if mode & stat.S_IWUSR else readers) for link, mode in modes.items() if mode]
             with open(f"/proc/{pid}/maps", "rb") as f:
-                links += [(f"map_files/{area.decode()}", files) for area in shared.findall(f.read())]
+                areas = [f"map_files/{area.decode()}" for area in shared.findall(f.read())]
+            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{pid}/{area}") & stat.S_IWUSR]
             for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                     if wanted and (file := libc.identity(f"/proc/{pid}/{link}")) in wanted:

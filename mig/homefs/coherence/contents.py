@@ -176,11 +176,11 @@ class SharingTracker:
         return (use := self._uses.get(key)) is not None and use.program is not None
 
     def may_have_writer(self, key: Key) -> bool:
-        """Return whether a file that the guest only reads still cannot get a lease, which shows that it is open for writing."""
+        """Return whether a file that the guest only reads still has no lease, which would show that nobody has it open for writing."""
         with self._lock:
             if (use := self._uses.get(key)) is not None:
                 self._settle(use)
-            return use is not None and use.lease < 0 and use.knowable and not use.writers
+            return use is not None and use.lease < 0 and not use.writers
 
     def is_watched(self, key: Key) -> bool:
         """Return whether opens of the file at home wait for the server's permission."""
@@ -221,7 +221,7 @@ class SharingTracker:
 
     def find_writer(self, key: Key, found: Found, after_s: float) -> None:
         """See :meth:`OpenerScanner.schedule`."""
-        self._scanner.schedule(key, found, after_s=after_s)
+        self._scanner.schedule(key, found, after_s=after_s, only_writers=True)
 
     def set_guest(self, guest: int) -> None:
         """Serve another guest, whose deputy has this PID.  No file may be open."""

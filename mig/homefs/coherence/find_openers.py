@@ -26,6 +26,7 @@ class _Question:
     found: Found
     among: int  # 0: all processes
     readers: bool  # whether those count that only read
+    only_writers: bool  # whether a shared mapping counts only if its file was opened for writing
 
 
 class OpenerScanner:
@@ -45,20 +46,23 @@ class OpenerScanner:
         """Ignore the deputy with this PID from now on."""
         self._guest = pidfd.identity(guest) if guest and procfs.state(guest) else None
 
-    def schedule(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
+    def schedule(
+        self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False, only_writers: bool = False
+    ) -> None:
         """Queue a scan for a process that writes the file or maps it shared; ``found`` is called in the scanning thread.
 
-        ``among`` limits the scan to one PID.  With ``readers``, processes that only read count too.
+        ``among`` limits the scan to one PID.  With ``readers``, processes that only read count too.  With ``only_writers``, those do
+        not that map a file which they have opened read-only.
         """
         with self._wakeup:
-            self._open.append(_Question(time.monotonic() + after_s, key, found, among, readers))
+            self._open.append(_Question(time.monotonic() + after_s, key, found, among, readers, only_writers))
             self._wakeup.notify()
 
-    def scan_now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0) -> dict[Key, int]:
+    def scan_now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0, *, only_writers: bool = False) -> dict[Key, int]:
         """Scan at once and return a user's PID for each of ``keys`` that has one.  Readers count for the files in ``readers``.  Needs
         root.
         """
-        return openers.others(keys, self._ours(), [among] if among else (), readers)
+        return openers.others(keys, self._ours(), [among] if among else (), readers, only_writers=only_writers)
 
     def forget(self, key: Key) -> None:
         """Cancel the queued scans for the file ``key``."""
@@ -73,9 +77,10 @@ class OpenerScanner:
 
     def _run(self) -> None:
         while due := self._due():
-            for among in {q.among for q in due}:
-                questions = [q for q in due if q.among == among]
-                others = self.scan_now({q.key for q in questions}, {q.key for q in questions if q.readers}, among)
+            for among, only_writers in {(q.among, q.only_writers) for q in due}:
+                questions = [q for q in due if (q.among, q.only_writers) == (among, only_writers)]
+                readers = {q.key for q in questions if q.readers}
+                others = self.scan_now({q.key for q in questions}, readers, among, only_writers=only_writers)
                 for q in questions:
                     q.found(others.get(q.key, 0))
 

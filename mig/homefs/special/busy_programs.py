@@ -1,7 +1,8 @@
 """Refuse to execute a program that a process at home has open for writing, as Linux does with ETXTBSY.
 
 The host's kernel knows only the guest's own writers. Home learns of another guest's last close(2) after that call has returned, so a
-writer gets some time to go away.
+writer gets some time to go away. A network file system has no leases to rule out a writer, so /proc is scanned once for each version
+of a program.
 """
 
 from __future__ import annotations
