@@ -19,6 +19,7 @@ from mig.homefs.guest import Guest, Key
 from mig.homefs.operations import Operations
 from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, MissingName, Request
 from mig.kernel import libc
+from mig.kernel.filelocks import F_UNLCK
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +51,7 @@ class ReplyOrder(Protocol):
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None: ...
     def restart_lookup(self, answer: Callable[[], None], *, locked: bool, node: int = 0) -> None: ...
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool: ...
+    def locked(self, node: int) -> None: ...
     def abort(self, node: int, error: Exception) -> None: ...
 
 
@@ -252,8 +254,11 @@ class Channel:
         elif op in (p.SETLK, p.SETLKW):
             credentials.become(0, 0)
             node, unique, uid, wanted = r.node, r.unique, r.uid, bytes(r.body) if r.cache & p.WANTS_DELEGATION else b""
+            acquires = p.LK_IN.unpack_from(r.body)[4] != F_UNLCK
 
             def answer(error: int) -> None:
+                if acquires and not error:
+                    self._home.locked(node)
                 mark = p.DELEGATED if wanted and not error and self._home.delegate_locks(node, wanted, unique) else 0
                 self._in_order(op, uid, partial(self._fail_late, unique | mark, error))
 

@@ -21,6 +21,7 @@ from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
@@ -115,7 +116,7 @@ class Mount:
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
         self._changes, self.renames = server.changes, RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False))
-        self._is_inherited = False
+        self._sharing, self._is_inherited = server.sharing, False
         self._begin(server)
 
     def _begin(self, server: SharedState) -> None:
@@ -215,6 +216,11 @@ class Mount:
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool:
         """Try to delegate a file's record locks to the owner whose request has just succeeded (:meth:`LockTable.delegate`)."""
         return self.locks.delegate(node, body, unique, self._write_behind.may_delegate_locks)
+
+    def locked(self, node: int) -> None:
+        """Invalidate a file that the guest has just locked, if another machine may have changed it.  NFS does that with its own cache."""
+        if (file := self.nodes.by_id.get(node)) is not None and self._sharing.cache_mode(file.key) is CacheMode.UNKNOWN:
+            self.invalidator.notify([invalidate.stale_file(node)])
 
     def abort(self, node: int, error: Exception) -> None:
         """Fence the mount and tell the user, because a request for ``node`` has failed after the host had acknowledged it."""
