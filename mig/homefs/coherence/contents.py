@@ -27,6 +27,7 @@ from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
 from mig.homefs.coherence.find_openers import Found, OpenerScanner
 from mig.homefs.guest import Key
+from mig.homefs.node import Version
 from mig.homefs.special.programs import RunningPrograms, is_binary
 from mig.homefs.threads import Once
 from mig.kernel import openers
@@ -170,6 +171,11 @@ class SharingTracker:
         """See :meth:`RunningPrograms.check`."""
         if (use := self._uses.get(key)) is not None:
             self._programs.check(use, fd)
+
+    def was_opened_at(self, key: Key, version: Version) -> None:
+        """Record that a host had opened the file by itself when it had this ``version``, and may be executing that."""
+        if (use := self._uses.get(key)) is not None and use.program is not None:
+            use.program, use.was_shared = (version[2], version[0]), time.monotonic()
 
     def is_program(self, key: Key) -> bool:
         """Return whether :meth:`check_program` may block for the file."""

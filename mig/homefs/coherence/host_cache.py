@@ -6,7 +6,8 @@ all such replies for it, so they are ordered like its attributes: before later r
 * A missing name is revoked by the inotify event of its directory.  So is a listing (:mod:`.listings`), which covers all other names.
 * A permitted access(2) is revoked by any event of the directory or file itself.
 * An open of a code file or program is revoked by the next event of the file itself (:mod:`.file_watches`).  No lease is held for it, so
-  programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
+  programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.  Until then the
+  guest may have it mapped, so a change invalidates its pages too.
 * Attributes come with the end of a file or directory (``mig/relay/attributes.c``).  They are revoked like those that the kernel has.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
@@ -14,6 +15,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -121,7 +123,18 @@ class HostCacheLayer:
         with self._lock:
             was_accessed = number in self._accessed
             self._accessed.discard(number)
-        return self._revoke_open(number) + [stale_file(number, attributes_only=True)] * was_accessed
+        return self._revoke_open(number) + [stale_file(number, attributes_only=True)] * was_accessed + self._stale_pages(number)
+
+    def _stale_pages(self, number: int) -> list[bytes]:
+        """Return the invalidation for a changed file that the guest may have open without our knowledge, and watch for further changes."""
+        cached, node = self._opens.get(number), self._o.nodes.by_id.get(number)
+        if cached is None or node is None or node.fd < 0 or time.monotonic() - (cached.revoked_at or 0.0) > BUSY_S:
+            return []
+        with contextlib.suppress(OSError):  # the host has just forgotten it
+            self._changes.files.watch(node.key, node.fd, links=2)
+            if self._sharing.cache_mode(node.key) is None and version(os.stat(node.fd)) != cached.version:
+                return [stale_file(number)]
+        return []
 
     def _revoke_open(self, number: int) -> list[bytes]:
         with self._lock:
@@ -312,6 +325,7 @@ class HostCacheLayer:
             node.handles += 1
             f = self._o.handles.files[handle] = OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True)
         if not unchanged:
+            self._sharing.was_opened_at(node.key, cached.version)
             self._invalidate(node.key, lambda: None)
         return f
 
