@@ -66,6 +66,8 @@ class Keeper(RunningKeeper):
             while True:
                 m = await self.agent.receive()
                 try:
+                    if self.prepared.files is not None and (paths := self.prepared.files.take_renamed()):
+                        await callers.follow_renames(self.guest, paths)
                     await self._handle_agent_message(m)
                 except Exception as e:  # home is still there, and its next order may be to end the guest
                     log.exception("handling the home agent's message %s failed", m.get("op"))

@@ -48,6 +48,7 @@ class ReplyOrder(Protocol):
     def process_changes(self) -> None: ...
     def is_coherent(self) -> bool: ...
     def has_stale_entries(self) -> bool: ...
+    def may_tell_of_rename(self, node: int) -> bool: ...
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None: ...
     def restart_lookup(self, answer: Callable[[], None], *, locked: bool, node: int = 0) -> None: ...
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool: ...
@@ -132,7 +133,7 @@ class Channel:
             self._home.in_order(partial(self._fail_late, r.unique, errno.ENOENT, e.listing))
         except OSError as e:
             if op in IN_ORDER:
-                self._in_order(op, uid, partial(self._fail_late, r.unique, e.errno or errno.EIO))
+                self._in_order(op, uid, r.node, partial(self._fail_late, r.unique, e.errno or errno.EIO))
             else:
                 self._reply(r.unique, e.errno or errno.EIO)
         except Exception:  # a malformed message or a bug: only this request fails
@@ -140,18 +141,31 @@ class Channel:
             self._reply(r.unique, errno.EIO)
         else:
             if isinstance(reply, Deferred):
-                reply.begin(partial(self._answer_late, r.unique, reply.reply))
+                answer = partial(self._answer_late, r.unique, reply.reply)
+                reply.begin(partial(self._after_read, uid, r.node, answer) if op == p.READ else answer)
             elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_coherent():
                 if op == p.LOOKUP and self._home.has_stale_entries():  # this reply cannot wait for them, but the GETATTR of a stat(2) can
                     reply = p.with_expired_attributes(reply)
-                self._in_order(op, uid, partial(self._answer_late, r.unique, reply))
+                self._in_order(op, uid, r.node, partial(self._answer_late, r.unique, reply))
+            elif op == p.READ and self._home.may_tell_of_rename(r.node):
+                data = bytes(r.data[:reply]) if isinstance(reply, int) else reply
+                self._after_renames(uid, r.node, partial(self._answer_late, r.unique, data))
             else:
                 self._answer(r, reply)
 
-    def _in_order(self, op: int, uid: int, answer: Callable[[], None]) -> None:
-        """Call ``answer`` when the host has caught up with home. The keeper's lookups after a rename are root's, and take locks."""
+    def _in_order(self, op: int, uid: int, node: int, answer: Callable[[], None]) -> None:
+        """Call ``answer`` when the host has caught up with home. The keeper's lookups after a rename take locks."""
         is_locked = op not in UNLOCKED and op not in (p.SETLK, p.SETLKW)
-        self._home.in_order(answer if is_locked or not uid else partial(self._home.renames.after, answer), locked=is_locked)
+        self._home.in_order(answer if is_locked else partial(self._after_renames, uid, node, answer), locked=is_locked)
+
+    def _after_read(self, uid: int, node: int, answer: Callable[[], None]) -> None:
+        self._after_renames(uid, node, answer) if self._home.may_tell_of_rename(node) else answer()
+
+    def _after_renames(self, uid: int, node: int, answer: Callable[[], None]) -> None:
+        """Call ``answer`` when the host has followed home's renames, or at once if the request may be CRIU's or part of that lookup."""
+        o, renames = self._home.operations, self._home.renames
+        is_roots = renames.are_pending and self._guest.privileged and o.databases.is_restored
+        renames.after(answer) if uid or (is_roots and not renames.passes_through(o.nodes.known_path(node))) else answer()
 
     def _send_batch(self) -> None:
         if self._batch:
@@ -260,7 +274,7 @@ class Channel:
                 if acquires and not error:
                     self._home.locked(node)
                 mark = p.DELEGATED if wanted and not error and self._home.delegate_locks(node, wanted, unique) else 0
-                self._in_order(op, uid, partial(self._fail_late, unique | mark, error))
+                self._in_order(op, uid, node, partial(self._fail_late, unique | mark, error))
 
             locks.ask(r.node, r.body, unique, answer, wait=op == p.SETLKW)
         else:

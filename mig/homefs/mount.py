@@ -115,8 +115,8 @@ class Mount:
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
-        self._changes, self.renames = server.changes, RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False))
-        self._sharing, self._is_inherited = server.sharing, False
+        self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator)
+        self._changes, self._sharing, self._is_inherited = server.changes, server.sharing, False
         self._begin(server)
 
     def _begin(self, server: SharedState) -> None:
@@ -252,6 +252,13 @@ class Mount:
         self.process_changes()
         return self.invalidator.waiting_for_entries or self.renames.are_pending
 
+    def may_tell_of_rename(self, node: int) -> bool:
+        """Return whether the data that was just read may be newer than a rename which the host has yet to follow."""
+        if (file := self.nodes.by_id.get(node)) is None or self._sharing.untouched(file.key):
+            return False
+        self.process_changes()
+        return self.renames.are_pending
+
     def _lags(self) -> bool:
         self.process_changes()
         return self.invalidator.waiting
@@ -292,7 +299,10 @@ class Mount:
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
         missing = self._host_cache.stale_names(directory, name) if added or not name else []
-        return missing + self.nodes.stale(directory, name, renamed=renamed)
+        stale = self.nodes.stale(directory, name, renamed=renamed)
+        if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
+            self.renames.add(until=until)
+        return missing + stale
 
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]:
         """Return the invalidations for an event of a file's own watch, or for the end of that."""

@@ -133,6 +133,12 @@ class NodeIndex:
                 return ""
             return path[len(root) :] if path.startswith(f"{root}/") and path != root + self._path(node.parent, node.name) else ""
 
+    def known_path(self, node_id: int) -> str:
+        """Return the path under which the host has last looked up a node."""
+        with self._lock:
+            node = self.by_id.get(node_id)
+            return "/" if node is None or node_id == ROOT_ID else self._path(node.parent, node.name)
+
     def _path(self, parent: int, name: bytes) -> str:
         parts, seen = [name], {ROOT_ID}
         while parent not in seen and (above := self.by_id.get(parent)) is not None:  # renames at home can leave a cycle of stale parents

@@ -108,6 +108,8 @@ OFFSET_MAX = (1 << 63) - 1
 
 NOTIFY_BARRIER = 0
 """Our own notification code, never passed to the kernel.  The pump acknowledges it with :data:`BARRIER_ACK`."""
+NOTIFY_RENAMED = 4096
+"""Another of our own, which the pump passes to the keeper (:mod:`mig.homefs.coherence.renames`)."""
 NOTIFY_INVAL_INODE = 2
 NOTIFY_INVAL_ENTRY = 3
 NOTIFY_STORE = 4

@@ -12,21 +12,23 @@ from tests.support.lab.pair import Pair
 NEWS = {
     "pipe": ("tell('0')", "sys.stdin.readline()"),
     "file": ("open('flag{i}', 'w').close()", "any(iter(lambda: os.path.exists('{top}/flag{i}'), True))"),
+    "signal": ("os.kill(child.pid, 10)", "__import__('signal').sigwait([10])"),
+    "data": ("os.write(fd, b'.')", "any(iter(lambda: os.pread(FD, 1, {i}), b'.'))"),
 }
 """How the parent says that it has renamed the directory, and how the guest waits for that."""
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("way", NEWS)
-def test_the_news_does_not_overtake_the_rename(lab: Any, way: str) -> None:
-    with servant(lab) as s:
+@pytest.mark.parametrize(("way", "uid"), [*((way, 1000) for way in NEWS), ("file", 0), ("data", 0), ("signal", 0)])
+def test_the_news_does_not_overtake_the_rename(lab: Any, way: str, uid: int) -> None:
+    with servant(lab, uid) as s:
         top = f"/tmp/renamed-{s.pid}"
         s.do(f"os.makedirs('{top}/0/work'); os.chdir('{top}'); os.mkdir('1'); os.symlink('0', '0/name'); os.symlink('1', '1/name')")
-        s.do("fd = os.open('/dev/null', os.O_RDONLY)")
+        s.do("fd = os.open('data', os.O_RDWR | os.O_CREAT)")
         p = Pair(s)
-        p.there("os.chdir('0/work')")
+        p.there("os.chdir('0/work'), __import__('signal').pthread_sigmask(0, [10]).clear()")
         p.move("n2")
-        for i in range(10):
+        for i in range(30):
             old, new = i % 2, 1 - i % 2
             say, wait = (text.format(top=top, i=i) for text in NEWS[way])
             assert p.there(f"[print(0), {wait}, os.getcwd(), os.readlink('../name')][2:]") == 0

@@ -8,7 +8,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 
-from mig import losses
+from mig import losses, timeouts
 from mig.cell.guest import Guest
 from mig.cell.resources.stale_appends import MAX_BUFFERS
 from mig.cell.resources.tracers import Tracers
@@ -72,11 +72,17 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
     await tell(Answer(id=m.id, on=on))
 
 
+async def follow_renames(guest: Guest, paths: list[str]) -> None:
+    """Look up the directories that home has moved to ``paths``. The wait is bounded, because a reply may depend on the caller."""
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", paths), timeouts.DROPPED())
+
+
 async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
     if m.what == LOCKED_DIRECTORY:
         return await asyncio.to_thread(_has_locked_directory, guest.pids())
     if m.what == RENAMED:
-        await asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", [m.path or "/"])
+        await follow_renames(guest, [m.path or "/"])
         return False
     if m.what == EXECUTES:
         return any(_executes(pid, m.ino) for pid in guest.pids())

@@ -184,7 +184,12 @@ class FuseMount:
 
     def descriptors(self) -> set[int]:
         """Return all descriptors that the mount keeps open."""
-        return {*self._devices, self._notify.fileno(), self._abort_file, self._generations, self._held, self.down, self._detached}
+        sockets = (self._notify, *(self._notifications.renamed if self._notifications else ()))
+        return {*self._devices, *(s.fileno() for s in sockets), self._abort_file, self._generations, self._held, self.down, self._detached}
+
+    def take_renamed(self) -> list[str]:
+        """See :meth:`pump.NotificationPump.take_renamed`."""
+        return self._notifications.take_renamed() if self._notifications else []
 
     def wait_down(self, *others: int) -> bool:
         """Block until the mount has failed or was aborted, or one of ``others`` is readable.  Returns whether the mount is down."""

@@ -14,19 +14,24 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { MAX_MESSAGE = (1 << 20) + (64 << 10), NOTIFY_BARRIER = 0, BARRIER_ACK = 1, GENERATIONS = 1 << 14 };
+enum { MAX_MESSAGE = (1 << 20) + (64 << 10), NOTIFY_BARRIER = 0, NOTIFY_RENAMED = 4096, BARRIER_ACK = 1, GENERATIONS = 1 << 14 };
 
 struct shared {
 	uint64_t mount;
 	_Atomic uint32_t generations[GENERATIONS], total;
 }; /* as in mig/relay/cache.c */
 
-/* Handle one message: acknowledge a barrier, or write a notification to the kernel. Returns 0 if the connection or the mount has ended. */
-static int forward(int device, int connection, struct shared *shared, const struct fuse_out_header *head, const char *message)
+/* Handle one message: acknowledge a barrier, queue a renamed path, or write a notification to the kernel. Returns 0 if the connection or
+ * the mount has ended. */
+static int forward(int device, int connection, int renamed, struct shared *shared, const struct fuse_out_header *head, const char *message)
 {
 	uint64_t node;
 	if (head->error == NOTIFY_BARRIER && !head->unique)
 		return send(connection, &(char){BARRIER_ACK}, 1, MSG_NOSIGNAL) == 1;
+	if (head->error == NOTIFY_RENAMED && !head->unique) { /* a path that does not fit is still looked up, after the signal */
+		send(renamed, message + sizeof *head, head->len - sizeof *head, MSG_DONTWAIT | MSG_NOSIGNAL);
+		return 1;
+	}
 	if (head->error == FUSE_NOTIFY_INVAL_INODE && head->len >= sizeof *head + sizeof node) {
 		memcpy(&node, message + sizeof *head, sizeof node);
 		shared->total++; /* first: the relay reads it last */
@@ -35,7 +40,7 @@ static int forward(int device, int connection, struct shared *shared, const stru
 	return write(device, message, head->len) >= 0 || errno == ENOENT || errno == EINVAL; /* the node is not cached */
 }
 
-static void forward_all(int device, int connection, struct shared *shared, char *buffer)
+static void forward_all(int device, int connection, int renamed, struct shared *shared, char *buffer)
 {
 	struct fuse_out_header head;
 	for (size_t have = 0;;) {
@@ -49,16 +54,16 @@ static void forward_all(int device, int connection, struct shared *shared, char 
 				return;
 			if (have - at < head.len)
 				break;
-			if (!forward(device, connection, shared, &head, buffer + at))
+			if (!forward(device, connection, renamed, shared, &head, buffer + at))
 				return;
 		}
 		memmove(buffer, buffer + at, have -= at);
 	}
 }
 
-/* Forward notifications until the connection or the mount ends. `generations` is the relay's shared memory. The calling thread must block
- * all signals. Returns 0, or the errno for which it could not begin. */
-int pump_notifications(int device, int connection, int generations)
+/* Forward notifications until the connection or the mount ends. `generations` is the relay's shared memory, and `renamed` a packet socket.
+ * The calling thread must block all signals. Returns 0, or the errno for which it could not begin. */
+int pump_notifications(int device, int connection, int generations, int renamed)
 {
 	struct shared *shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, generations, 0);
 	if (shared == MAP_FAILED)
@@ -66,7 +71,7 @@ int pump_notifications(int device, int connection, int generations)
 	char *buffer = mmap(NULL, MAX_MESSAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	int error = buffer == MAP_FAILED ? errno : 0;
 	if (!error) {
-		forward_all(device, connection, shared, buffer);
+		forward_all(device, connection, renamed, shared, buffer);
 		munmap(buffer, MAX_MESSAGE);
 	}
 	munmap(shared, sizeof *shared);

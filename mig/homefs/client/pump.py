@@ -26,6 +26,7 @@ from mig.kernel.fullio import write_all
 log = logging.getLogger(__name__)
 
 LIBRARY = "pump.so"
+_PATH_MAX = 4096
 _GONE = (errno.ENODEV, errno.ECONNABORTED)
 """Errors of /dev/fuse that mean the file system was unmounted or aborted."""
 _UNWANTED = (errno.ENOENT, errno.EINVAL)
@@ -64,20 +65,32 @@ class NotificationPump:
 
     def __init__(self, device: int, sock: socket.socket, down: int, generations: int) -> None:
         self._sock, self._down, self._pump = sock, down, library().pump_notifications
+        self.renamed = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        """The two ends of the queue for :meth:`take_renamed`."""
         self._thread = threading.Thread(target=self._run, args=(device, generations), name="notifications", daemon=True)
         self._thread.start()
 
     def _run(self, device: int, generations: int) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        if error := self._pump(device, self._sock.fileno(), generations):
+        if error := self._pump(device, self._sock.fileno(), generations, self.renamed[1].fileno()):
             log.error("home's notifications cannot be received: %s", os.strerror(error))
         os.eventfd_write(self._down, 1)
+
+    def take_renamed(self) -> list[str]:
+        """Return the paths that home has sent ahead since the last call (:mod:`mig.homefs.coherence.renames`)."""
+        paths = []
+        with contextlib.suppress(BlockingIOError):
+            while path := self.renamed[0].recv(_PATH_MAX):
+                paths.append(os.fsdecode(path))
+        return paths
 
     def stop(self) -> None:
         """End the thread. Abort the mount first, because a notification may be waiting for one of its requests."""
         with contextlib.suppress(OSError):  # the connection has ended already
             self._sock.shutdown(socket.SHUT_RDWR)
         self._thread.join()
+        for end in self.renamed:
+            end.close()
 
 
 def spawn(fuse: int, sock: socket.socket, down: int, abort: int) -> int:

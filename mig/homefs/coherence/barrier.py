@@ -41,6 +41,10 @@ def serve(relay: socket.socket, changes: DirectoryWatcher, wait_for_hosts: Calla
             wait_for_hosts()
             if all(_await_keeper(r, relay) for r in renames() if r.are_pending):
                 changes.mark_clean(batches)
+            else:
+                for r in renames():
+                    r.send_ahead()
+                wait_for_hosts()
             relay.send(ticket)  # atomic: a packet
 
 

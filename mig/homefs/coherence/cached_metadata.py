@@ -52,6 +52,10 @@ class CachedMetadata(NodeIndex):
         if self._stale.leads_to(node.id):
             raise StaleEntryError
 
+    def may_have_stale_name(self, node_id: int) -> bool:
+        """Return whether a stale directory entry that leads to the node has yet to time out on the host."""
+        return self._stale.may_be_cached(node_id)
+
     def is_open_under_stale_name(self, node_id: int) -> bool:
         """Return whether the guest has the file open, and the host may also reach it through a stale directory entry."""
         return self._stale.may_be_cached(node_id) and (node := self.by_id.get(node_id)) is not None and node.handles > 0
@@ -195,6 +199,15 @@ class CachedMetadata(NodeIndex):
             if st is not None and (st.st_dev, st.st_ino) == node.key:
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
+
+    def wrong_type_until(self, directory: tuple[int, int], name: bytes) -> float:
+        """Return until when (monotonic) the host may have ``name`` cached with another file type than its present one; else 0."""
+        with self._lock:
+            above = self._by_key.get(directory)
+            old = self.by_id.get(self._dentries.get((above.id, name), 0)) if above is not None else None
+            if above is None or old is None or not self._stale.may_be_cached(old.id) or (st := self._stat(above, name)) is None:
+                return 0.0
+            return self._stale.until(old.id) if stat.S_IFMT(st.st_mode) != stat.S_IFMT(old.passable[0]) else 0.0
 
     def stale_file(self, key: tuple[int, int], *, is_watched: bool) -> list[bytes]:
         """Return the invalidations for an event of a file's own watch, or for the end of that."""

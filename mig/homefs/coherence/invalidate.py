@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import os
 import select
 import socket
 import threading
@@ -37,6 +38,12 @@ def stale_name(parent: int, name: bytes) -> bytes:
     """
     size = p.OUT_HEADER.size + p.INVAL_ENTRY_OUT.size + len(name) + 1
     return p.OUT_HEADER.pack(size, p.NOTIFY_INVAL_ENTRY, 0) + p.INVAL_ENTRY_OUT.pack(parent, len(name), p.EXPIRE_ONLY) + name + b"\0"
+
+
+def renamed(path: str) -> bytes:
+    """Return the notification that has the keeper look up ``path`` before it delivers its next signal.  An older one ignores it."""
+    name = os.fsencode(path)
+    return p.OUT_HEADER.pack(p.OUT_HEADER.size + len(name), p.NOTIFY_RENAMED, 0) + name
 
 
 @dataclass(slots=True, eq=False)

@@ -1,7 +1,8 @@
-"""Move the host's dentry of a directory that home has renamed, before the guest can learn of that.
+"""Correct the host's dentries that no notification can, before the guest learns of the change at home.
 
-``..`` and getcwd(2) follow the dentries without a request, and no notification moves one. Only a lookup of the new name does, which the
-keeper makes. Meanwhile the guest's input waits, and so do the replies that can.
+``..`` and getcwd(2) follow the dentries without a request, and only a lookup of the new name moves one. The keeper makes that lookup.
+Before Linux 6.2 a dentry cannot even be expired, so one whose name has got another file type must time out. Meanwhile the guest's input
+waits, and so do the replies that can.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Callable
 from mig import timeouts
 from mig.homefs import threads
 from mig.homefs.callers import RENAMED, AskCaller
+from mig.homefs.coherence.invalidate import Invalidator, renamed
 
 
 class RenamedDirectories:
@@ -23,17 +25,19 @@ class RenamedDirectories:
     ``in_order`` runs a callback when the host has processed all invalidations so far, and so no longer takes a new name for missing.
     """
 
-    def __init__(self, ask: AskCaller, in_order: Callable[[Callable[[], None]], None]) -> None:
-        self._ask, self._in_order = ask, in_order
+    def __init__(self, ask: AskCaller, in_order: Callable[[Callable[[], None]], None], invalidator: Invalidator) -> None:
+        self._ask, self._in_order, self._invalidator = ask, in_order, invalidator
         self._lock = threading.Lock()
-        self._paths: list[str] = []
+        self._paths: list[str] = []  # until they have been looked up
         self._waiting: list[Callable[[], None]] = []
+        self._until = 0.0
         self.are_pending = False
 
-    def add(self, path: str) -> None:
-        """Have the keeper look up ``path``."""
+    def add(self, path: str = "", *, until: float = 0.0) -> None:
+        """Have the keeper look up ``path``, or wait for a dentry that times out at the monotonic time ``until``."""
         with self._lock:
-            self._paths.append(path)
+            self._paths += [path] * bool(path)
+            self._until = max(self._until, until)
             is_first, self.are_pending = not self.are_pending, True
         if is_first:
             threads.start("renames", self._run)
@@ -45,15 +49,30 @@ class RenamedDirectories:
                 return self._waiting.append(then)
         then()
 
+    def passes_through(self, directory: str) -> bool:
+        """Return whether a pending lookup may need a reply about the path ``directory``."""
+        with self._lock:
+            return any(f"{path}/".startswith(f"{directory.rstrip('/')}/") for path in self._paths)
+
+    def send_ahead(self) -> None:
+        """Send the paths with the invalidations, for a keeper whose queries are queued behind a signal. Blocks while dentries time out."""
+        with self._lock:
+            paths, until = self._paths[:], self._until
+        self._invalidator.notify(map(renamed, paths))
+        time.sleep(max(0.0, until - time.monotonic()))
+
     def _run(self) -> None:
         while True:
             with self._lock:
-                paths, waiting, self._paths, self._waiting = self._paths, self._waiting, [], []
-                if not paths and not waiting:
+                paths, until, waiting, self._waiting = self._paths[:], self._until, self._waiting, []
+                if not paths and not waiting and until <= time.monotonic():
                     self.are_pending = False
                     return
             if paths:
                 self._look_up(paths)
+            with self._lock:
+                del self._paths[: len(paths)]
+            time.sleep(max(0.0, until - time.monotonic()))
             for then in waiting:
                 then()
 

@@ -54,7 +54,11 @@ class StaleEntries:
 
     def may_be_cached(self, node: int) -> bool:
         """Return whether a stale entry that leads to ``node`` has yet to time out on the host."""
-        return node in self._until and time.monotonic() < self._until.get(node, 0.0)
+        return node in self._until and time.monotonic() < self.until(node)
+
+    def until(self, node: int) -> float:
+        """Return when (monotonic) the last stale entry that leads to ``node`` times out on the host."""
+        return self._until.get(node, 0.0)
 
     def all(self) -> list[StaleSet]:
         """Return all stale entries that the host may still have cached."""

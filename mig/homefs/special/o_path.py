@@ -51,6 +51,9 @@ class OPathLayer:
             if not by_descriptor:
                 raise StaleEntryError
             node = self._o.nodes.get(number)
+            if not self._o.expires_only and self._o.nodes.may_have_stale_name(number):
+                what = f"it may have opened {self._o.nodes.known_path(number)} with O_PATH after home had removed or replaced it"
+                self._o.warn(f"{what}, because its host has Linux before 6.2; run it on a newer one, or at home (mosrun -h)")
             return self._validity.attributes(node, os.stat(node.fd), keep=False)  # else the stale name would find them
 
         return Deferred(begin, reply)

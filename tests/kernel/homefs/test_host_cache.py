@@ -19,6 +19,7 @@ from tests.support.kernel.home_changes import (
     SLOW_INVALIDATIONS,
     put,
 )
+from tests.support.kernel.homefs_host import BEFORE_LINUX_6_2
 from tests.support.kernel.homefs_locks import eventually
 from tests.support.kernel.relayed_host import RelayedGuest
 from tests.support.waiting import until
@@ -298,3 +299,56 @@ def test_a_standard_header_without_a_suffix_is_code(guest: Guest) -> None:
         put(guest.here / name, "old")
     guest.cache("include/c++/12/vector", p.OPEN)
     assert not guest.is_cached("include/vector", p.OPEN)
+
+
+_LATE_PIN = """
+from mig.homefs.channel import Channel
+def special(self, op, r, credentials, inner=Channel._special):
+    if op != protocol.PIN: inner(self, op, r, credentials)
+Channel._special = special
+"""
+"""A change with which home learns of a cached open only from a request that uses it, as in its first 50 ms."""
+
+
+@pytest.mark.parametrize("is_read_first", [False, True])
+def test_a_mapping_through_a_cached_open_shows_a_write_at_once(relay_build: str, tmp_path: Path, is_read_first: bool) -> None:
+    with _guest(tmp_path, _LATE_PIN) as guest:
+        put(it := guest.here / "d" / "it.h", "old")
+        guest.cache("d/it.h", p.OPEN)
+        until(lambda: not _open_at_home(guest, "it.h"))
+        guest.do("m = mmap.mmap(os.open('d/it.h', os.O_RDONLY), 3, mmap.MAP_PRIVATE, mmap.PROT_READ); m[0]")
+        assert not is_read_first or (it.read_text(), guest.ask("m[:].decode()")) == ("old", "old")
+        with it.open("r+b", 0) as f:
+            guest.home.pass_barrier()
+            f.write(b"new")
+            assert guest.ask("m[:].decode()") == "new"
+
+
+def test_a_program_that_is_overwritten_as_it_starts_is_reported(relay_build: str, tmp_path: Path) -> None:
+    executes = """
+from mig.homefs.special.programs import RunningPrograms
+RunningPrograms.__init__ = lambda self, ask, report: vars(self).update(_ask=lambda ino, then: then(True), _report=logging.error)
+import logging
+"""
+    with _guest(tmp_path, _LATE_PIN + executes) as guest:
+        put(it := guest.here / "d" / "it.so", "old")
+        it.chmod(0o755)
+        guest.cache("d/it.so", p.OPEN)
+        until(lambda: not _open_at_home(guest, "it.so"))
+        guest.do("m = mmap.mmap(os.open('d/it.so', os.O_RDONLY), 3, mmap.MAP_PRIVATE, mmap.PROT_READ); m[0]")
+        with it.open("r+b") as f:
+            f.write(b"new")
+        guest.ask("m[0]")
+        assert "it.so was overwritten while it ran" in guest.home.log.read_text()
+
+
+@pytest.mark.parametrize("was_file", [True, False])
+def test_an_old_host_knows_a_names_new_type_after_the_barrier(relay_build: str, tmp_path: Path, was_file: bool) -> None:
+    with _guest(tmp_path, BEFORE_LINUX_6_2) as guest:
+        it = guest.here / "it"
+        it.touch() if was_file else it.mkdir()
+        guest.do("os.stat('it')")
+        it.unlink() if was_file else it.rmdir()
+        guest.home.pass_barrier()
+        put(it / "inside" if was_file else it, "new")
+        assert guest.ask("read('it/inside')" if was_file else "open('it', 'r+').read()") == "new"
