@@ -37,6 +37,8 @@ class Change(NamedTuple):
     directory: bytes
     name: bytes
     """The handle of its directory, and its name there. Both are empty for an event on a directory itself."""
+    pid: int = 0
+    """The process that has made the change. Without privileges it is 0 for any other."""
 
 
 class ChangeWatcher:
@@ -75,7 +77,7 @@ class ChangeWatcher:
                     else:
                         directory, name = handle, its_name
                     at += size
-                yield Change(pid == os.getpid(), mask, file, directory, name)
+                yield Change(pid == os.getpid(), mask, file, directory, name, pid)
 
     def close(self) -> None:
         os.close(self._fd)

@@ -14,8 +14,10 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from mig import standby
 from mig.homefs.guest import Key
-from mig.kernel import fifo_openers, inotify, libc, openers
+from mig.kernel import fanotify, fifo_openers, inotify, libc, openers, procfs
+from mig.process_names import NAMES
 from mig.tasks import Tasks, lasting
 
 log = logging.getLogger(__name__)
@@ -23,17 +25,40 @@ log = logging.getLogger(__name__)
 POLL_S = 0.1, 2.0
 """The first and the longest interval, in seconds, between two searches for blocked openers."""
 _READER_CLOSED = inotify.IN_CLOSE_NOWRITE * ([int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 10])
-"""Older kernels also report the close of a descriptor with O_PATH, such as the file server's."""
+"""Older kernels also report the close of a descriptor with O_PATH, such as the file server's. There fanotify tells who has closed it."""
+_HELPERS = {NAMES[module].encode() for module in ("mig.agent.main", "mig.agent.fileserver")} | {standby.NAME.encode()}
 
 
 @dataclass
 class _Pipe:
     fd: int  # O_PATH
     watch: int = -1
+    readers: fanotify.ChangeWatcher | None = None
 
     @property
     def path(self) -> str:
         return os.readlink(f"/proc/self/fd/{self.fd}")
+
+    def watch_readers(self) -> None:
+        """Start reporting closes by :meth:`had_reader`. Raises ``OSError``."""
+        self.readers = fanotify.ChangeWatcher()
+        self.readers.add(f"/proc/self/fd/{self.fd}", inotify.IN_CLOSE_NOWRITE, is_directory=False)
+
+    def had_reader(self) -> bool:
+        """Return whether a process other than a guest's helper has closed the pipe, not open for writing, since the last call."""
+        return self.readers is not None and any([not (close.is_own or _is_helper(close.pid)) for close in self.readers.read()])
+
+    def unwatch(self) -> None:
+        """Forget the watches. Idempotent."""
+        if self.readers is not None:
+            self.readers.close()
+        self.watch, self.readers = -1, None
+
+
+def _is_helper(pid: int) -> bool:
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return procfs.read(f"/proc/{pid}/comm").strip() in _HELPERS
+    return False
 
 
 class FifoPeers:
@@ -108,6 +133,8 @@ class FifoPeers:
                 if p.watch < 0 and not self._is_held(key):
                     self._may_be_open = True
                     p.watch = self._watcher.add(f"/proc/self/fd/{p.fd}", inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | _READER_CLOSED)
+                    if not _READER_CLOSED:
+                        p.watch_readers()
         except OSError as e:
             log.warning("named pipes cannot be watched, so they are only polled: %s", e)
             self._may_be_open = True
@@ -119,6 +146,9 @@ class FifoPeers:
             self._may_be_open = True
             if event.mask & (inotify.IN_CLOSE_WRITE | _READER_CLOSED) and event.watch in by_watch:
                 self._on_loss(by_watch[event.watch].path, bool(event.mask & inotify.IN_CLOSE_WRITE))
+        for p in by_watch.values():
+            if p.had_reader():
+                self._on_loss(p.path, False)
 
     def suspend(self) -> None:
         """Stop watching until the move is over, because the guest is about to open its pipes at home."""
@@ -127,12 +157,13 @@ class FifoPeers:
             self._watcher.close()
             self._watcher = None
         for p in self._pipes.values():
-            p.watch = -1
+            p.unwatch()
 
     def _forget(self, key: Key) -> None:
         p = self._pipes.pop(key)
         if self._watcher is not None and p.watch >= 0:
             inotify.remove_watch(self._watcher.fd, p.watch)
+        p.unwatch()
         os.close(p.fd)
 
     def close(self) -> None:
