@@ -15,7 +15,7 @@ from functools import partial
 
 from mig.homefs import directories, ioctls, threads
 from mig.homefs import protocol as p
-from mig.homefs.coherence.contents import REMOTE, Revoke, SharingTracker
+from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.mappings import SharedMappings
 from mig.homefs.guest import READS, WRITES, Key
@@ -434,7 +434,7 @@ def _is_generated(node: Node, fd: int, flags: int) -> bool:
     """Whether a regular file lies in sysfs, a cgroup file system or another one that stores nothing."""
     if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks or (kind := openers.filesystem(fd)) in openers.OWN:
         return False
-    if kind in REMOTE and (st.st_size or flags & os.O_ACCMODE):
+    if kind in openers.REMOTE and (st.st_size or flags & os.O_ACCMODE):
         return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
     return not os.fstatvfs(fd).f_blocks
 

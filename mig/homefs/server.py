@@ -129,7 +129,10 @@ class HomeServer:
         self.changes = DirectoryWatcher(self.mounts)
         self.unwritten = WritebackErrors(listener.unwritten)
         programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
-        self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs)
+        self.sharing = SharingTracker(
+            self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
+            partial(listener.warn, unreliable=False),
+        )  # fmt: skip
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 

@@ -50,11 +50,7 @@ REQUEST_S = 0.002
 """Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 DOUBT_S = 10.0
 """Seconds after which a shared file is scanned for again, because a reported open may have failed."""
-REMOTE = {
-    0x6969: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
-    0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
-}  # fmt: skip
-"""Network and cluster file systems, whose changes by other machines this kernel does not report (statfs(2), f_type)."""
+_STALE_MAPPING = "if it had that file mapped, one of them may have read old data; check their results"
 _INSTALLED = re.compile(r"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
 """Paths of the system's programs, and of libraries."""
 
@@ -70,19 +66,19 @@ class SharingTracker:
 
     def __init__(
         self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
-        programs: RunningPrograms,
+        programs: RunningPrograms, warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
         ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
         invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
         """
-        self._revoke, self._changes, self._opened, self._programs = revoke, changes, opened, programs
+        self._revoke, self._changes, self._opened, self._programs, self._warn = revoke, changes, opened, programs, warn
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
-        self._waiting: list[tuple[float, Once]] = []  # until when (monotonic) somebody at home waits for hosts
+        self._waiting: list[tuple[float, Once, str]] = []  # until when (monotonic) somebody at home waits for hosts: see _drop
         self._pid, self._copies = os.getpid(), copies
         self._scanner = OpenerScanner(guest)
         self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -276,7 +272,7 @@ class SharingTracker:
         """Watch opens of the file ``fd`` with fanotify.  ``maybe_others`` then tells whether another process may already have it open."""
         with self._lock:
             # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
-            if use.watched or self._events is None or openers.filesystem(fd) in REMOTE:
+            if use.watched or self._events is None or openers.filesystem(fd) in openers.REMOTE:
                 return
             try:
                 self._events.watch(f"/proc/self/fd/{fd}")
@@ -309,7 +305,7 @@ class SharingTracker:
                 use.readers.add(fd)
             device = use.key[0]
             if device not in self._remote:
-                self._remote[device] = openers.filesystem(fd) in REMOTE
+                self._remote[device] = openers.filesystem(fd) in openers.REMOTE
             if self._remote[device]:
                 use.knowable = False
             self._settle(use)
@@ -384,11 +380,11 @@ class SharingTracker:
         poll.register(mount_table := os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)
         deaf_until = 0.0  # to changes
         while True:
-            self._waiting = [(until, go_on) for until, go_on in self._waiting if not go_on.made]
+            self._waiting = [entry for entry in self._waiting if not entry[1].made]
             if deaf_until and deaf_until <= time.monotonic():
                 deaf_until = 0.0
                 poll.register(self._changes.fd, select.POLLIN)
-            next_up = [until for until, _ in self._waiting[:1]] + [deaf_until] * bool(deaf_until)
+            next_up = [until for until, *_ in self._waiting[:1]] + [deaf_until] * bool(deaf_until)
             wait = min(next_up) - time.monotonic() if next_up else None
             ready = {fd for fd, _ in poll.poll(None if wait is None else max(0.0, wait) * 1000)}
             if self._end in ready:
@@ -405,21 +401,22 @@ class SharingTracker:
                 self._changes.catch_up()
             if self._signals in ready:
                 self._on_lease_break(*openers.broken(self._signals))
-            for until, go_on in self._waiting:
+            for until, go_on, path in self._waiting:
                 if until <= time.monotonic() and not go_on.made:
                     log.warning("a program at home opened a file although the guest's host did not answer: the guest may read stale data")
+                    if path:
+                        self._warn(f"a program at home opened {path} while its host did not answer; {_STALE_MAPPING}")
                     go_on()
-        for _, go_on in self._waiting:
+        for _, go_on, _ in self._waiting:
             go_on()
         os.close(self._signals)
         os.close(mount_table)
         if self._events is not None:
             self._events.close()
 
-    def _drop(self, key: Key, go_on: Callable[[], None]) -> None:
-        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout unblocks it too."""
-        once = Once(go_on)
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once))
+    def _drop(self, key: Key, go_on: Callable[[], None], path: str) -> None:
+        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout warns of ``path``, if any."""
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once := Once(go_on), path))
         self._revoke(key, once)
 
     def _on_lease_break(self, fds: list[int], lost: bool) -> None:
@@ -434,7 +431,7 @@ class SharingTracker:
         for use, fd in waited_for:
             self._watch(use, fd, maybe_others=lambda: False)
             use.opened_for_writing(UNKNOWN, time.monotonic())
-            self._drop(use.key, partial(_release_lease, fd))
+            self._drop(use.key, partial(_release_lease, fd), os.readlink(f"/proc/self/fd/{fd}"))
 
     def _on_event(self, events: openers.Openers, e: openers.Event) -> None:
         """Handle a fanotify event: a process opens or has closed a watched file."""
@@ -473,14 +470,14 @@ class SharingTracker:
             if writes and use.mappers:
                 self._opened(use.key, path, e.pid)
 
-        self._drop(use.key, allow)
+        self._drop(use.key, allow, path if writes or use.mappers else "")
         if not writes:
             self._may_map(use, e.pid)
 
     def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState) -> None:
         """Deny a writer's open of a program if the guest executes it."""
         allow = Once(partial(events.allow, e.fd))
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow))
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow, ""))
 
         def answered(is_running: bool) -> None:
             if is_running:

@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.coherence.contents import REMOTE
 from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
 from mig.kernel import fanotify, handles, inotify, openers
+from mig.kernel.openers import REMOTE
 
 WATCH, MISSED = b"trusted.mig.watch.", b"trusted.mig.missed"
 """``WATCH`` is followed by ``NODE.MASK.AGE``, where AGE bounds the watch's age in milliseconds, and has an empty value. The value of

@@ -19,7 +19,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from mig.homefs.coherence.contents import REMOTE
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import BLOCK
@@ -33,6 +32,7 @@ from mig.homefs.undo.writer.other_writers import WriterWatch
 from mig.homefs.undo.writer.replica import Replica
 from mig.homefs.undo.writer.touched import Checksum, File, state
 from mig.kernel import openers, syscalls
+from mig.kernel.openers import REMOTE
 
 log = logging.getLogger(__name__)
 
