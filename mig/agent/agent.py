@@ -288,6 +288,7 @@ class Agent:
                 g.update(**{name: value for name, value in vars(stats).items() if name != "stands"})
                 if is_current:
                     g.stalls.set(Cause.KEEPER, stats.stands)
+                    self.resources.check_locks()
             case home.Memory() as memory:
                 await self._on_memory_arrived(memory)
             case home.Shelved(on=on, state=state) if is_current:

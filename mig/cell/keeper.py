@@ -28,6 +28,7 @@ from mig.cell.stored import StoredKeeper
 from mig.control_socket import Reply
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.homefs.callers import HAS_CLOSED, UNLOCK_CLOSED
 from mig.homefs.client import mount
 from mig.kernel import oom, priority, tracepoints
 from mig.kernel.cgroup import leave_unit
@@ -140,6 +141,8 @@ class Keeper(RunningKeeper):
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
+            case home.Caller() as caller if caller.what in (HAS_CLOSED, UNLOCK_CLOSED):
+                self._tasks.spawn(self._answer_closed(caller))
             case home.Caller() as caller:
                 self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.tracers))
             case home.Dying(id=number):
@@ -155,6 +158,20 @@ class Keeper(RunningKeeper):
             case home.AskBound(protocol=protocol, local=local):
                 address = self.network.who_has(protocol, local)
                 await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
+
+    async def _answer_closed(self, m: home.Caller) -> None:
+        """Answer a query of :mod:`mig.agent.resources.closed_locks`. A guest that is moving or being killed keeps its locks."""
+
+        def is_running() -> bool:
+            return self._moving is None and not (self.held or self.holding or self.over.is_set() or self.prepared.cell.is_dying())
+
+        on = False
+        with contextlib.suppress(OSError):  # the guest has exited, or home's files are gone
+            if self.positions is not None and is_running():
+                on = await asyncio.to_thread(self.positions.is_closed, m.ino, self.guest.pids, is_deleted=not m.size) and is_running()
+                if on and m.what == UNLOCK_CLOSED:
+                    await asyncio.to_thread(self.positions.unlock, m.ino)
+        await self.tell_agent(home.Answer(id=m.id, on=on))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
         """Handle a request from this node's omdiscd: freeze, resume, kill or inspect the guest."""

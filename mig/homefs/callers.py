@@ -49,6 +49,8 @@ READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
 RENAMED = "renamed"
 """Not a query: home has moved a directory to the path ``name``. Until the host looks that up, ``..`` and getcwd(2) follow the old one."""
+HAS_CLOSED, UNLOCK_CLOSED = "closed", "unlock"
+"""The agent's query whether the guest has closed the shared file with the index ``ino``. The second also releases that file's locks."""
 WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",

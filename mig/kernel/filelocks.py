@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import re
 import stat
@@ -10,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
 
-from mig.kernel import libc, procfs
+from mig.kernel import libc, procfs, syscalls
 
 F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
 LAST = (1 << 63) - 1
@@ -103,19 +104,33 @@ def elsewhere(fds: Collection[int], but: Collection[int]) -> set[int]:
 
     This is one pass over /proc, about 10 ms on a desktop, and needs root.
     """
-    me, out = os.getpid(), set[int]()
+    return set(holders(fds, but))
+
+
+def holders(fds: Collection[int], but: Collection[int]) -> dict[int, tuple[int, int]]:
+    """Return the PID and descriptor of one other holder for each of ``fds`` that has one; see :func:`elsewhere`."""
+    me, out = os.getpid(), dict[int, tuple[int, int]]()
     by_target: dict[str, list[int]] = {}
     for fd in fds:
         by_target.setdefault(os.readlink(f"/proc/self/fd/{fd}"), []).append(fd)
-    for pid in (int(name) for name in os.listdir("/proc") if fds and name.isdigit()):
-        if pid == me or pid in but:
-            continue
-        with contextlib.suppress(OSError):  # it has ended, or closes something
-            for theirs in os.listdir(f"/proc/{pid}/fd"):
-                for fd in by_target.get(os.readlink(f"/proc/{pid}/fd/{theirs}"), ()):
-                    if libc.kcmp(me, pid, libc.KCMP_FILE, fd, int(theirs)) == 0:
-                        out.add(fd)
+    pids = {int(name) for name in os.listdir("/proc") if fds and name.isdigit()} - {me, *but}
+    for pid, its in procfs.targets(pids).items():
+        out |= {fd: (pid, theirs) for theirs, target in its.items() for fd in by_target.get(target, ()) if is_shared(fd, pid, theirs)}
     return out
+
+
+def is_shared(ours: int, pid: int, theirs: int) -> bool:
+    """Return whether the descriptor ``theirs`` of ``pid`` exists and has the same open file description as ``ours``."""
+    try:
+        return libc.kcmp(os.getpid(), pid, libc.KCMP_FILE, ours, theirs) == 0
+    except OSError:
+        return False
+
+
+def unlock(fd: int) -> None:
+    """Release the flock(2) lock and all OFD locks of the description ``fd``."""
+    syscalls.flock(fd, fcntl.LOCK_UN)
+    syscalls.ofd_lock(fd, syscalls.F_OFD_SETLK, F_UNLCK, 0, 0)
 
 
 def in_turn(lock: Lock) -> list[Lock]:

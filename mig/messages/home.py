@@ -710,6 +710,8 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``pid``: no question; it opens a PID file.
     * ``output``: no question; the keeper first sends all that the guest has written to its pipes.
     * ``renamed``: no question; the keeper looks up ``path``, to which home has moved a directory.
+    * ``closed``, ``unlock``: has the guest closed the shared file with the index ``ino``? If so, the second releases its locks. ``size`` is
+      the file's number of links.
     """
     tid: int
     """The thread's ID in the keeper's PID namespace."""

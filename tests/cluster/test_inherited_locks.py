@@ -92,3 +92,51 @@ def test_a_flock_of_a_part_outlives_it(lab: Any) -> None:
         assert not is_locked(lab, path, "flock") and file_text(lab, path) == "part rest"
         s.do(f"os.unlink({path!r})")
         assert s.end() == 0
+
+
+@pytest.mark.parametrize(
+    ("lock", "call", "places"),
+    [("__import__('fcntl').flock(FD, 2)", "flock", ["n2"]), (ofd("WRLCK"), "lockf", ["n2"]), (ofd("WRLCK"), "lockf", ["n2", "home"])],
+    ids=["flock", "ofd", "at home"],
+)
+def test_a_lock_ends_when_all_have_closed_its_file(lab: Any, lock: str, call: str, places: list[str]) -> None:
+    with pair(lab, APPEND) as (p, path):
+        for to in places:
+            p.move(to)
+        p.there(lock)
+        p.here("os.close(FD)")
+        p.there(f"os.close(FD), os.open({path!r}, {APPEND})")
+        lab.wait_for(lambda: not is_locked(lab, path, call), "the lock is released")
+        p.move("n3")
+        assert not is_locked(lab, path, call)
+        p.end()
+
+
+def test_a_lock_lasts_while_anybody_has_its_file(lab: Any) -> None:
+    """Each file is kept in another way. The last is not, and shows that all have been checked."""
+    script = """
+import fcntl, mmap, os, time
+def is_locked(name):
+    with open(name) as f:
+        try: return bool(fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB))
+        except BlockingIOError: return True
+fds = {name: os.open(name, os.O_RDWR | os.O_CREAT) for name in ("parent", "guest", "child", "mapped", "nobody")}
+for fd in fds.values():
+    os.ftruncate(fd, 1); fcntl.flock(fd, fcntl.LOCK_EX)
+def wait(name):
+    while not os.path.exists(name): time.sleep(0.02)
+if not (pid := os.fork()):
+    wait("moved")
+    import ctypes
+    assert ctypes.CDLL(None).mmap(None, 1, mmap.PROT_READ, mmap.MAP_PRIVATE, fds["mapped"], 0) != -1
+    for name in ("parent", "mapped"): os.close(fds.pop(name))
+    os.close(fds.pop("child" if os.fork() else "guest"))
+    os.close(fds["nobody"]); wait("end"); os._exit(0)
+assert not os.system(f"migrate {pid} n2 > /dev/null")
+os.mknod("moved")
+for name in list(fds)[1:]: os.close(fds[name])
+while is_locked("nobody"): time.sleep(0.02)
+print(*filter(is_locked, fds)); os.mknod("end"); os.wait()
+"""
+    said = lab.run("n1", ["sh", "-c", 'cd "$(mktemp -d)"; timeout 60 python3 -Sc "$0"; rm -r "$PWD"', script], 1000, check=True)
+    assert (said.stdout, said.stderr) == ("parent guest child mapped\n", "")

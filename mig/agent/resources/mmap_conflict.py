@@ -154,6 +154,13 @@ class ConflictResolver:
             finally:
                 self._is_coming = False
 
+    async def ask_closed(self, what: str, index: int, links: int) -> bool:
+        """Send a query of :mod:`mig.agent.resources.closed_locks`. The answer is no during a move, and from an older keeper."""
+        with contextlib.suppress(TimeoutError):
+            question = Caller(id=next(self._numbers), what=what, tid=0, ino=index, size=links)
+            return not self._guest.life.is_busy and await asyncio.wait_for(self._ask(question), timeouts.FACTS())
+        return False
+
     async def recall(self, reason: str) -> None:
         """Bring the running guest home, and retry until it is there."""
         await self._wait_for_move()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import os
@@ -15,6 +16,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import State
+from mig.agent.resources.closed_locks import ClosedLocks
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.fifo_peers import FifoPeers
 from mig.agent.resources.fifos import NamedPipes
@@ -49,6 +51,7 @@ class Resources:
         self._databases: list[str] = []  # with connections from a host, as of the last dump
         self.pipes = NamedPipes(self._pipe_opened)
         self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed)
+        self._closed_locks = ClosedLocks(conflicts.ask_closed, self._helpers)
         self.names = NameClaims()
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
@@ -324,6 +327,20 @@ class Resources:
             case _:
                 return False
         return True
+
+    def check_locks(self) -> None:
+        """Release, in the background, the locks of shared files that everybody has closed."""
+        if self.externals.files():
+            self._tasks.spawn(self._check_locks())
+
+    async def _check_locks(self) -> None:
+        await self._closed_locks.check(self.externals.files())
+
+    def _helpers(self) -> set[int]:
+        pids = {self._files.proc.pid} if self._files is not None else set()
+        with contextlib.suppress(ProcessLookupError):  # the deputy has exited
+            pids.update(procfs.tree(self._guest.pid))
+        return pids
 
     def _pipe_opened(self, path: str) -> None:
         self._tasks.spawn(self.conflicts.recall(f"a program at home has opened its named pipe {path}"))

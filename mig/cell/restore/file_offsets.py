@@ -16,7 +16,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from mig import losses
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -26,11 +26,13 @@ from mig.criu.sandbox_images import GIVEN, check_given
 from mig.errors import MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.inode_numbers import may_be
-from mig.kernel import libc, procfs
+from mig.kernel import filelocks, libc, procfs
 from mig.model import SharedFile
 
 _AT_ONCE = 200
 """Maximum number of descriptors sent in one message. The kernel's limit is 253."""
+_SCANS = 3
+"""Number of searches for a descriptor, each of which may miss one that is being renumbered."""
 log = logging.getLogger(__name__)
 
 
@@ -59,6 +61,21 @@ def _has_others(root: str, m: Mark) -> bool:
     with contextlib.suppress(OSError):  # CRIU will report it
         return m.contended or os.lstat(root + m.name).st_size > m.position
     return False
+
+
+def _may_hold(ours: int, pids: Callable[[], list[int]]) -> bool:
+    """Return whether these running processes may have the description ``ours``: by a descriptor, a mapping, or in a socket's queue."""
+    file, before = procfs.descriptor(os.getpid(), ours), pids()
+    try:
+        for pid in before:
+            for d in procfs.descriptors(pid).values():
+                if d.extra.get("scm_fds", ["0"]) != ["0"] or (d.ino == file.ino and filelocks.is_shared(ours, pid, d.fd)):
+                    return True
+            if any(m.ino == file.ino for m in procfs.maps(pid)):
+                return True
+    except ProcessLookupError:
+        return True  # it may have left a child
+    return not before or not set(pids()) <= set(before)
 
 
 class SharedOffsets:
@@ -121,31 +138,39 @@ class SharedOffsets:
 
     def find(self, holders: list[tuple[int, int]]) -> list[int | None]:
         """Return the index of the shared file behind each (host PID, descriptor), or None for any other file. Blocking."""
+        with self._taken_out():
+            return [next((i for i in self._real if filelocks.is_shared(self._fds[i], pid, fd)), None) for pid, fd in holders]
 
-        def is_same(index: int, pid: int, fd: int) -> bool:
-            with contextlib.suppress(OSError):  # it was closed meanwhile
-                return libc.kcmp(os.getpid(), pid, libc.KCMP_FILE, self._fds[index], fd) == 0
-            return False
+    def is_closed(self, index: int, pids: Callable[[], list[int]], *, is_deleted: bool) -> bool:
+        """Return whether the running guest, whose processes are ``pids``, has surely closed the shared file ``index``. Blocking."""
+        with self._taken_out():
+            if (fd := self._fds.get(index)) is None:
+                return not is_deleted  # of which it would have a copy without a mark
+            return not any(_may_hold(fd, pids) for _ in range(_SCANS))
 
+    def unlock(self, index: int) -> None:
+        """Release the locks of the shared file ``index``. On a host that passes the file server, which keeps a record of them. Blocking."""
+        with self._taken_out():
+            if index in self._fds:
+                filelocks.unlock(self._fds[index])
+
+    @contextlib.contextmanager
+    def _taken_out(self) -> Iterator[None]:
         try:
             with self._lock:
                 self._take_out()
-                return [next((i for i in self._real if is_same(i, pid, fd)), None) for pid, fd in holders]
+                yield
         finally:
             self.park()
 
     def add(self, index: int, pid: int, fd: int) -> None:
         """On a host, have home keep the offset of a frozen guest's open file from now on, as shared file ``index``. Blocking."""
-        try:
-            with self._lock, contextlib.ExitStack() as on_failure:
-                self._take_out()
-                on_failure.callback(os.close, copy := libc.pidfd_getfd(pid, fd))
-                ioctls.share(copy, index)
-                on_failure.pop_all()
-                self._fds[index] = copy
-                self._real.add(index)
-        finally:
-            self.park()
+        with self._taken_out(), contextlib.ExitStack() as on_failure:
+            on_failure.callback(os.close, copy := libc.pidfd_getfd(pid, fd))
+            ioctls.share(copy, index)
+            on_failure.pop_all()
+            self._fds[index] = copy
+            self._real.add(index)
 
     def mark(self, img: str, targets: procfs.Targets) -> None:
         """Mark the shared files in the images of the frozen, dumped guest. Blocking. Raises :class:`MoveFailed`."""
