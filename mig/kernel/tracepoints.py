@@ -20,12 +20,13 @@ from mig.kernel.libc import oserror
 
 _NR_PERF_EVENT_OPEN = 298
 _PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 36
-_USE_CLOCKID, _WRITE_BACKWARD = 1 << 25, 1 << 27
+_TASK, _USE_CLOCKID, _WRITE_BACKWARD = 1 << 13, 1 << 25, 1 << 27
 _SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _RECORD_SAMPLE = 2, 4, 1024, 9
 _PERF_FLAG_PID_CGROUP, _PERF_FLAG_FD_CLOEXEC = 4, 8
 _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
 _ATTR = struct.Struct("=IIQQQ8xQI40xi")  # type, size, config, sample_period, sample_type, flags, wakeup_events, clockid
 _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
+_FORK, _RECORD_FORK = struct.Struct("=8xii8xQ"), 7  # pid, ppid, time
 _DATA_HEAD = 1024
 _libc = ctypes.CDLL(None, use_errno=True)
 _anchors: dict[str, int] | None = None
@@ -81,18 +82,19 @@ class Recorder:
     """The latest hits of the tracepoint ``event`` that match ``condition``, in ``thread``, in ``cgroup``, or else in all processes.
 
     ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps about 60 hits in each of its ``pages`` (a power of two),
-    and overwrites the oldest. With ``wakes``, each hit makes one of :attr:`fds` readable for one poll. The constructor raises ``OSError``
-    like that of :class:`Counter`.
+    and overwrites the oldest. With ``wakes``, each hit makes one of :attr:`fds` readable for one poll. With ``forks``, each new process
+    is a hit too, whose only field is its parent's PID. The constructor raises ``OSError`` like that of :class:`Counter`.
     """
 
     def __init__(
         self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
-        wakes: bool = False,
+        wakes: bool = False, forks: bool = False,
     ) -> None:  # fmt: skip
         self._ring_bytes = pages * mmap.PAGESIZE
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
         self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
-        attr = _attributes(event, _USE_CLOCKID | _WRITE_BACKWARD, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW, wakes=wakes)
+        flags = _USE_CLOCKID | _WRITE_BACKWARD | _TASK * forks
+        attr = _attributes(event, flags, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW, wakes=wakes)
         self._fds = _open(event, condition, attr, None if thread is None else [thread], cgroup)
         try:  # a buffer that is mapped read-only is overwritten
             self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=mmap.PROT_READ) for fd in self._fds]
@@ -116,6 +118,12 @@ class Recorder:
                     break
                 if kind == _RECORD_SAMPLE:
                     yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
+                elif kind == _RECORD_FORK:
+                    pid, parent, time_ns = _FORK.unpack_from(data, at)
+                    if time_ns < since_ns:
+                        break
+                    if pid != parent:  # else it is a thread
+                        yield Sample(time_ns, pid, (parent,))
                 at += size
 
     def close(self) -> None:

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import file_text, migrate
-from tests.support.lab.pair import pair
-from tests.support.lab.split import child, parent
+from tests.support.lab.helpers import file_text, migrate, servant
+from tests.support.lab.pair import CHILD, pair
+from tests.support.lab.split import child, parent, wait_until_listed
 
 pytestmark = pytest.mark.thorough
 
@@ -140,3 +140,23 @@ print(*filter(is_locked, fds)); os.mknod("end"); os.wait()
 """
     said = lab.run("n1", ["sh", "-c", 'cd "$(mktemp -d)"; timeout 60 python3 -Sc "$0"; rm -r "$PWD"', script], 1000, check=True)
     assert (said.stdout, said.stderr) == ("parent guest child mapped\n", "")
+
+
+def test_a_part_keeps_a_lock_that_the_rest_has_closed(lab: Any) -> None:
+    with servant(lab) as home:
+        home.do(f"name = '/tmp/part-lock-%d' % os.getpid(); fds = [os.open(name + c, {APPEND} | os.O_CREAT) for c in 'ab']")
+        home.do("fd = fds[0]")
+        home.do(CHILD.replace("pass_fds=[fd]", "pass_fds=fds"))
+        path, (kept, other), guest = home.ask("name, fds, child.pid")
+        migrate(lab, guest, "n2")
+        home.ask(f"tell('os.close({other})') or hear()")
+        part = home.ask("""tell("os.fork() or os.close(0) or __import__('signal').pause()") or hear()""")
+        wait_until_listed(lab, part)
+        migrate(lab, part, "n3")
+        home.ask(f"tell('os.close({kept})') or hear()")
+        home.do("for each in fds: fcntl.flock(each, fcntl.LOCK_EX); os.close(each)")
+        lab.wait_for(lambda: not is_locked(lab, f"{path}b", "flock"), "the other lock is released")
+        assert is_locked(lab, f"{path}a", "flock")
+        home.ask(f"tell('os.kill({part}, 9), os.wait()') or hear()")
+        lab.wait_for(lambda: not is_locked(lab, f"{path}a", "flock"), "the part's lock is released")
+        home.do("child.stdin.close(); child.wait(); os.unlink(name + 'a'); os.unlink(name + 'b')")

@@ -51,6 +51,16 @@ def record_seeks(cgroup: Path, fds: Collection[int]) -> Recorder | None:
     return _record(_LSEEK, f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}", ["fd", "whence"], cgroup=str(cgroup))
 
 
+def record_redirections(cgroup: Path, fds: Collection[int]) -> list[Recorder]:
+    """Record forks, and both descriptors of the calls of dup2(2) and dup3(2) that replace one of the numbers ``fds``."""
+    condition = _any_of(sorted(fds)[:_MAX_DESCRIPTORS], "newfd")
+    made = (
+        _record(f"syscalls/sys_enter_{call}", condition, ["oldfd", "newfd"], cgroup=str(cgroup), pages=32, forks=call == "dup2")
+        for call in ("dup2", "dup3")
+    )
+    return [recorder for recorder in made if recorder is not None]
+
+
 class StaleOffsets:
     """Detects processes that ask for or set a shared file offset after they have read or written where the host's offset is not home's.
 
@@ -86,8 +96,8 @@ class StaleOffsets:
             self._counters.popitem()[1][0].close()
 
 
-def _any_of(fds: Collection[int]) -> str:
-    return f"({' || '.join(f'fd == {fd}' for fd in fds)})"
+def _any_of(fds: Collection[int], field: str = "fd") -> str:
+    return f"({' || '.join(f'{field} == {fd}' for fd in fds)})"
 
 
 def _record(event: str, condition: str, fields: list[str], **where: Any) -> Recorder | None:

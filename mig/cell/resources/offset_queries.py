@@ -14,9 +14,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from mig.cell.resources import local_calls
+from mig.cell.resources.redirections import STANDARD, Redirections
 from mig.homefs.inode_numbers import may_be
 from mig.homefs.ioctls import only_appends
 from mig.kernel import procfs
+from mig.kernel.tracepoints import Sample
 from mig.model import SharedFile
 
 _QUERY, _SEEK = ord("0"), ord("0") + (1 << 14)
@@ -24,6 +26,8 @@ _QUERY, _SEEK = ord("0"), ord("0") + (1 << 14)
 _START_UP, _UNFINISHED = re.compile("0{0,6}1{1,3}2{1,3}"), re.compile(r"0{0,6}(1{1,3}2{0,3})?\Z")
 """Python, Perl and PHP ask for the offsets of their standard streams in turn when they start, and do not use them."""
 _MAX_USERS = 4096
+_MAX_REDIRECTIONS = 1000
+"""The number of forks and redirections between two polls of which none is overwritten."""
 
 
 class OffsetQueries:
@@ -35,7 +39,10 @@ class OffsetQueries:
         self._inputs = {f.fd: f.ino for f in files if f.flags & os.O_ACCMODE != os.O_WRONLY}
         self._fds = {0, 1, 2, *(f.fd for f in files)}
         self._calls = local_calls.record_seeks(cgroup, self._fds) if files else None
-        self._read_ns = 0
+        has_outputs = any(f.flags & os.O_ACCMODE == os.O_WRONLY for f in files)
+        self._redirections = local_calls.record_redirections(cgroup, STANDARD) if has_outputs else []
+        self._descent = Redirections()
+        self._read_ns = self._redirected_ns = 0
         self._pending: dict[int, str] = {}  # by PID: calls that may be the beginning of a start-up
         self._users: dict[int, dict[int, int]] = {}  # by PID: each descriptor's shared inode, or 0, when it was last seen
         self._asked: set[int] = set()
@@ -45,18 +52,18 @@ class OffsetQueries:
         """Ignore the calls so far, which are CRIU's, and note the descriptors of the restored, still frozen processes."""
         with self._lock:
             self._new_calls()
+            self._new_redirections()
         for pid in pids:
             self.note_user(pid)
+        with self._lock:
+            for pid, files in self._users.items():
+                self._descent.add(pid, files)
 
     def note_user(self, pid: int) -> None:
         """Note which shared files the process has open, so that its calls can be attributed after its exit."""
         if self._calls is None or procfs.state(pid) in (None, "Z"):
             return
-        found = {}
-        for fd in self._fds:
-            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-                d = procfs.descriptor(pid, fd)
-                found[fd] = next((ino for ino in self._inodes if d.target.startswith("/") and may_be(d.ino, ino)), 0)
+        found = self._read_files(pid)
         with self._lock:
             self._users[pid] = self._users.pop(pid, {}) | found
             if len(self._users) > _MAX_USERS:
@@ -68,13 +75,13 @@ class OffsetQueries:
             calls, self._pending = self._pending, {}
             for pid, call in self._new_calls():
                 calls[pid] = calls.get(pid, "") + call
+            inferred = self._infer(calls)
         for pid, text in calls.items():
             self.note_user(pid)
             with self._lock:
                 if not is_last and procfs.state(pid) not in (None, "Z") and (tail := _UNFINISHED.search(text)) and tail[0]:
                     text, self._pending[pid] = text[: tail.start()], tail[0]
-                # A process that was never seen may have had other files. One that uses an output's offset also writes, and is seen then.
-                files = self._users.get(pid, self._inputs)
+                files = self._users.get(pid) or inferred[pid] | self._inputs
                 fds = {(ord(call) - _QUERY) % (_SEEK - _QUERY) for call in _START_UP.sub("", text)}
                 self._asked |= {files[fd] for fd in fds if files.get(fd)}
 
@@ -91,6 +98,34 @@ class OffsetQueries:
         with self._lock:
             if self._calls is not None:
                 self._calls.close()
+            while self._redirections:
+                self._redirections.pop().close()
+
+    def _infer(self, pids: Iterable[int]) -> dict[int, dict[int, int]]:
+        """Return the shared files of these processes, as far as they follow from their descent."""
+        if not (calls := self._new_redirections()):
+            return {pid: self._descent.files(pid) for pid in pids}
+        if is_complete := len(calls) <= _MAX_REDIRECTIONS:
+            self._descent.replay(calls)
+        inferred = {pid: self._descent.files(pid) for pid in pids}
+        known = self._descent.keep(procfs.state)
+        for pid in {call.pid for call in calls}.difference(known if is_complete else ()):
+            if procfs.state(pid):
+                self._descent.add(pid, self._read_files(pid))
+        return inferred
+
+    def _new_redirections(self) -> list[Sample]:
+        calls = [call for recorder in self._redirections for call in recorder.read(self._redirected_ns)]
+        self._redirected_ns = max([self._redirected_ns, *(call.time_ns + 1 for call in calls)])
+        return calls
+
+    def _read_files(self, pid: int) -> dict[int, int]:
+        found = {}
+        for fd in self._fds:
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                d = procfs.descriptor(pid, fd)
+                found[fd] = next((ino for ino in self._inodes if d.target.startswith("/") and may_be(d.ino, ino)), 0)
+        return found
 
     def _new_calls(self) -> list[tuple[int, str]]:
         samples = sorted(self._calls.read(self._read_ns)) if self._calls is not None else []
