@@ -43,10 +43,14 @@ STALE_END, OVERWROTE_END = "appended", "overwrote"
 """Reports that the thread's write went to the host's end of the file, which is not home's, with or without O_APPEND. On the host it ends
 at offset ``name``. The answer is whether it is an append with so many buffers that the host may split it.
 """
+REPORT_BURST, REPORT_INTERVAL_S = 8, 1.0
+"""For each thread and file, home reports at least this many such writes in a row, and then one per interval."""
 READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
 RENAMED = "renamed"
 """Not a query: home has moved a directory to the path ``name``. Until the host looks that up, ``..`` and getcwd(2) follow the old one."""
+HAS_CLOSED, UNLOCK_CLOSED = "closed", "unlock"
+"""The agent's query whether the guest has closed the shared file with the index ``ino``. The second also releases that file's locks."""
 WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",

@@ -21,6 +21,7 @@ from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
@@ -114,8 +115,8 @@ class Mount:
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
-        self._changes, self.renames = server.changes, RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False))
-        self._is_inherited = False
+        self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator)
+        self._changes, self._sharing, self._is_inherited = server.changes, server.sharing, False
         self._begin(server)
 
     def _begin(self, server: SharedState) -> None:
@@ -227,6 +228,11 @@ class Mount:
         """Try to delegate a file's record locks to the owner whose request has just succeeded (:meth:`LockTable.delegate`)."""
         return self.locks.delegate(node, body, unique, self._write_behind.may_delegate_locks)
 
+    def locked(self, node: int) -> None:
+        """Invalidate a file that the guest has just locked, if another machine may have changed it.  NFS does that with its own cache."""
+        if (file := self.nodes.by_id.get(node)) is not None and self._sharing.cache_mode(file.key) is CacheMode.UNKNOWN:
+            self.invalidator.notify([invalidate.stale_file(node)])
+
     def abort(self, node: int, error: Exception) -> None:
         """Fence the mount and tell the user, because a request for ``node`` has failed after the host had acknowledged it."""
         self.fenced = True
@@ -256,6 +262,13 @@ class Mount:
         """Return whether the host has yet to invalidate or move an entry that home has changed."""
         self.process_changes()
         return self.invalidator.waiting_for_entries or self.renames.are_pending
+
+    def may_tell_of_rename(self, node: int) -> bool:
+        """Return whether the data that was just read may be newer than a rename which the host has yet to follow."""
+        if (file := self.nodes.by_id.get(node)) is None or self._sharing.untouched(file.key):
+            return False
+        self.process_changes()
+        return self.renames.are_pending
 
     def _lags(self) -> bool:
         self.process_changes()
@@ -297,7 +310,10 @@ class Mount:
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
         missing = self._host_cache.stale_names(directory, name) if added or not name else []
-        return missing + self.nodes.stale(directory, name, renamed=renamed)
+        stale = self.nodes.stale(directory, name, renamed=renamed)
+        if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
+            self.renames.add(until=until)
+        return missing + stale
 
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]:
         """Return the invalidations for an event of a file's own watch, or for the end of that."""

@@ -15,7 +15,7 @@ from functools import partial
 
 from mig.homefs import directories, ioctls, threads
 from mig.homefs import protocol as p
-from mig.homefs.coherence.contents import REMOTE, Revoke, SharingTracker
+from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.mappings import SharedMappings
 from mig.homefs.guest import READS, WRITES, Key
@@ -243,9 +243,14 @@ class Operations(NameOperations):
         is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         node.version = now if standing is CacheMode.UNKNOWN and node.has_timestamps else None
-        if flags & p.FMODE_EXEC and self._sharing.may_have_writer(node.key):
+        if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
+
+            def invalidate(then: Callable[[], None]) -> None:
+                node.executed = now if standing is CacheMode.UNKNOWN else None
+                self._invalidate(node.key, then)
+
             release = partial(self._release, node.id, p.OPEN_OUT.unpack(reply)[0])
-            return after_writers(self._sharing, node.key, reply, invalidate=partial(self._invalidate, node.key), release=release)
+            return after_writers(self._sharing, node.key, reply, invalidate=invalidate, release=release)
         if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
@@ -429,7 +434,7 @@ def _is_generated(node: Node, fd: int, flags: int) -> bool:
     """Whether a regular file lies in sysfs, a cgroup file system or another one that stores nothing."""
     if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks or (kind := openers.filesystem(fd)) in openers.OWN:
         return False
-    if kind in REMOTE and (st.st_size or flags & os.O_ACCMODE):
+    if kind in openers.REMOTE and (st.st_size or flags & os.O_ACCMODE):
         return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
     return not os.fstatvfs(fd).f_blocks
 
@@ -439,7 +444,7 @@ def _to_be_bound(r: Request, flags: int) -> bool:
 
 
 def _only_flushes(r: Request, flags: int) -> bool:
-    return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED) == p.ONLY_FLUSHED
+    return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED | ioctls.TO_BE_BOUND) == p.ONLY_FLUSHED
 
 
 def _sized(value: bytes, size: int) -> bytes:
