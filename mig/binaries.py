@@ -26,8 +26,8 @@ SOURCES = {
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "attributes", "barrier", "behind", "busy_poll", "cache", "certificate", "confine", "fuse")),
         *(f"relay/{f}.c" for f in ("listing", "new_files", "offload", "output_order", "pipe_thread", "prefetch", "reconnect")),
-        *(f"relay/{f}.c" for f in ("resume", "stream", "transfer", "tunnel", "watchdog")),
-        *("relay/relay.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "trust/tls.h"),
+        *(f"relay/{f}.c" for f in ("record_locks", "resume", "stream", "transfer", "tunnel", "watchdog")),
+        *("relay/relay.h", "relay/behind.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "trust/tls.h"),
     ),
 }
 """Maps each file in libexec to its sources in the package ``mig``. Only the ``.c`` files are passed to the compiler."""

@@ -1,8 +1,9 @@
 /* behind: write-behind in the host's relay, and the output barrier that hides it (mig/homefs/coherence/write_behind.py).
  *
- * Home may delegate a file handle, or the record locks of one file. The relay then answers writes, closes and lock requests at once, and
- * queues them for home, which executes them without a reply. So it does with the times and mode of a new file (new_files.c). They are
- * "promised" until home confirms them, by its reply to a SYNC or to a later request. Three rules keep that invisible:
+ * Home may delegate a file handle, or the record locks of one file (record_locks.c). The relay then answers writes, closes and lock
+ * requests at once, and queues them for home, which executes them without a reply. So it does with the times and mode of a new file
+ * (new_files.c). They are "promised" until home confirms them, by its reply to a SYNC or to a later request. Three rules keep that
+ * invisible:
  *
  * - While anything is unconfirmed, all requests of the mount use one connection, so home executes them in order.
  * - Data on all other connections waits for what was promised before it was read. Everything that leaves a cell passes here, and so does the
@@ -12,6 +13,7 @@
  * If the mount ends with unconfirmed writes, all connections are closed, because their data may depend on those writes.
  */
 #include "relay.h"
+#include "behind.h"
 #include "fuse.h"
 #include <fcntl.h>
 #include <linux/fuse.h>
@@ -27,16 +29,9 @@ enum { WINDOW = 1 << 20 };                      /* the most disk space that unco
 #define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
 #define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
-enum { HANDLES = 256, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2, LOCKS_MS = 500 };
+enum { HANDLES = 256, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2 };
 enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
-
-/* A handle or a lock owner, and the state of the mount when its delegation was requested. */
-struct delegation {
-	uint64_t node, handle, owner;
-	uint32_t uid, gid, generation, epoch;
-	int is_writable;
-};
 
 /* A request that awaits its reply. */
 struct request {
@@ -61,12 +56,6 @@ static struct request *requests;
 static struct delegation handles[HANDLES];
 static uint32_t epoch;         /* incrementing it revokes all delegations */
 static int has_locks;          /* the mount has had a lock request, so closing a file may release a lock */
-static struct {
-	enum { NONE, REQUESTED, CONTESTED, HELD, TO_RETURN } state;
-	struct delegation of;
-	uint64_t unique;           /* of the request that obtained it */
-	long until;
-} locks;
 
 static uint64_t promised, synced, confirmed; /* running totals, in bytes of disk space; other requests count as their length */
 static uint64_t written;                     /* the value of promised after the last write */
@@ -85,7 +74,7 @@ int behind_has(const struct conn *c)
 	return mount && c->cache == mount;
 }
 
-static int is_valid(const struct delegation *d)
+int behind_is_valid(const struct delegation *d)
 {
 	return d->epoch == epoch && d->generation == cache_invalidations(mount, d->node);
 }
@@ -212,7 +201,7 @@ static int defer_write(struct conn *c, const struct fuse_in_header *in, const st
 static const struct delegation *find(uint64_t node, uint64_t handle)
 {
 	const struct delegation *d = &handles[handle % HANDLES];
-	return d->handle == handle && d->node == node && is_valid(d) ? d : NULL;
+	return d->handle == handle && d->node == node && behind_is_valid(d) ? d : NULL;
 }
 
 int behind_delegates(uint64_t node, uint64_t handle)
@@ -252,29 +241,12 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
 		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, has_locks || d->is_writable ? in->len : 0);
 	case FUSE_SETLK: case FUSE_SETLKW:
-		d = &locks.of;
-		return locks.state == HELD && d->node == in->nodeid && d->handle == b->lock.fh && d->owner == b->lock.owner &&
-		       !(b->lock.lk_flags & FUSE_LK_FLOCK) && defer(c, in, message, in->len);
+		return locks_cover(in->nodeid, &b->lock) && defer(c, in, message, in->len);
 	}
 	return 0;
 }
 
 /* -- requests that home answers ----------------------------------------------------------------------------------------------- */
-
-static void expire_locks(void)
-{
-	if (locks.state == HELD && (!is_valid(&locks.of) || now_ms() >= locks.until))
-		locks.state = TO_RETURN;
-}
-
-/* Stop using the delegation of a node's locks. Home ends it when it sees the request that is the reason. */
-static void contest_locks(uint64_t node)
-{
-	if (locks.of.node == node && locks.state == HELD)
-		locks.state = TO_RETURN;
-	else if (locks.of.node == node && locks.state == REQUESTED)
-		locks.state = CONTESTED;
-}
 
 /* Return whether a request makes all delegations invalid. The keeper opens a directory before each dump, and binds files with ioctls. */
 static int revokes_all(const struct fuse_in_header *in, const union body *b)
@@ -297,10 +269,7 @@ static int wants_delegation(struct request *r, const union body *b)
 		for (struct request *other = r->next; other; other = other->next)
 			if (other->wanted.node == r->wanted.node)
 				return 0;
-		if (locks.state != NONE || b->lock.lk_flags & FUSE_LK_FLOCK || b->lock.lk.type == F_UNLCK)
-			return 0;
-		locks.state = REQUESTED, locks.of = r->wanted, locks.of.owner = b->lock.owner, locks.unique = r->unique;
-		return 1;
+		return locks_request(&r->wanted, &b->lock, r->unique);
 	}
 	return 0;
 }
@@ -330,9 +299,9 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	memcpy(&b, message + sizeof in, n - sizeof in < sizeof b ? n - sizeof in : sizeof b);
 	int is_lock = in.opcode == FUSE_SETLK || in.opcode == FUSE_SETLKW;
 	has_locks |= is_lock;
-	expire_locks();
+	locks_expire();
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
-		contest_locks(in.nodeid);
+		locks_contest(in.nodeid);
 	int is_answered = answer(c, &in, &b, message);
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
@@ -344,7 +313,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		return 0;
 	}
 	if (is_lock)
-		contest_locks(in.nodeid);
+		locks_contest(in.nodeid);
 	epoch += revokes_all(&in, &b);
 	if (!(n = cache_request(c, message, n)))
 		return 0;
@@ -405,12 +374,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
-		if ((locks.state == REQUESTED || locks.state == CONTESTED) && unique == locks.unique) {
-			locks.state = !is_delegated ? NONE : locks.state == REQUESTED ? HELD : TO_RETURN;
-			locks.until = now_ms() + LOCKS_MS;
-		} else if (is_delegated) {
+		if (!locks_reply(unique, is_delegated) && is_delegated)
 			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);
-		}
 		free(r);
 	}
 	return cache_reply(c, message, n);
@@ -438,19 +403,19 @@ int behind_is_changing(void)
 
 static int may_return_locks(const struct conn *c)
 {
-	return locks.state == TO_RETURN && !is_due && !is_busy(c);
+	return locks_must_return() && !is_due && !is_busy(c);
 }
 
 int behind_timeout(const struct conn *c)
 {
 	if (!behind_has(c) || behind_excludes(c))
 		return -1;
-	expire_locks();
+	locks_expire();
 	if (is_due || may_return_locks(c))
 		return 0;
-	if (!queue.to && locks.state != HELD)
+	if (!queue.to && !locks_held_until())
 		return -1;
-	long left = (queue.to ? due_at : locks.until) - now_ms();
+	long left = (queue.to ? due_at : locks_held_until()) - now_ms();
 	return left > 0 ? left : 0;
 }
 
@@ -458,10 +423,8 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 {
 	if (behind_timeout(c))
 		return 0;
-	if (may_return_locks(c)) {
-		append_header(c, RETURN_LOCKS, locks.unique);
-		locks.state = NONE;
-	}
+	if (may_return_locks(c))
+		append_header(c, RETURN_LOCKS, locks_return());
 	if (!is_due)
 		flush();
 	size_t n = queue.to - queue.from < room ? queue.to - queue.from : room;
