@@ -127,6 +127,7 @@ class External(Mapped):
     capacity: int = 0  # pipe: its size in bytes (F_GETPIPE_SZ); 0 if unknown
     mirrored: bool = False  # input pipe of a guest with semaphores at home (mig.channels.mirror)
     two_way: bool = False  # pipe: the write end of one that the tree reads too; where both are one pipe, its key is the twin_key
+    paged: bool = False  # output pipe: its reader is a pager, such as less
 
 
 def twin_key(key: str) -> str:

@@ -303,7 +303,7 @@ class DestinationKeeper(KeeperBase):
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         if bind and self.request.syncs_output:
-            self.proxies.order = OutputOrder(self._is_freezing, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
+            self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         if (word := await wire.arecv(self.conn)).get("op") == Fill.op:
             word = await self._fill()
@@ -332,8 +332,8 @@ class DestinationKeeper(KeeperBase):
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
 
-    def _is_freezing(self) -> bool:
-        return self.held or self.row.state == "moving" or self.prepared.cell.guest_cgroup.is_freeze_requested()
+    def _must_hurry(self) -> bool:
+        return self.held or self.row.state in ("moving", "stopped") or self.prepared.cell.guest_cgroup.is_freeze_requested()
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""

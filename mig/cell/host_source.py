@@ -124,7 +124,7 @@ async def look(keeper: Host) -> ProcessFacts:
     for e in now.externals:
         if (home := of_home.get(e.id)) is not None:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
-            e.mirrored, e.two_way = home.mirrored, home.two_way
+            e.mirrored, e.two_way, e.paged = home.mirrored, home.two_way, home.paged
     pid, ppid = (then.pid, then.ppid) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
         now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,

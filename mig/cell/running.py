@@ -247,7 +247,7 @@ class RunningKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies.order):
+        for source in (self.positions, self.proxies, self.proxies.order):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

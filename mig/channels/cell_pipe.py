@@ -10,7 +10,8 @@ import os
 import select
 import signal
 import socket
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
 
 from mig.channels import demand
 from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
@@ -25,7 +26,7 @@ from mig.channels.tty_modes import unread
 from mig.kernel import procfs
 
 
-def _nothing(*_: object) -> None:
+def _nothing(*_: object, **__: object) -> None:
     """Do nothing; the default callback."""
 
 
@@ -115,12 +116,17 @@ class CellOutput(CellPipe):
         os.set_blocking(fd, False)
         self._source: RunSource = RunSource(fd, self._stream, self._end, self._link.is_batching)
         self._is_synced, self._is_drained = True, False
-        self._reads = self._reads_written = 0  # so far, and those that are known to be in home's pipe
         self._source.pause()
         self._source.before_read = self._before_read
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
         self._pids = pids
-        self._on_dirty: Callable[[], None] = _nothing
+        self._on_read: Callable[[], None] = _nothing
+        self._on_send: Callable[..., None] = _nothing
+        self.fd = fd
+        self.may_offload = True
+        self.has_sent = False
+        self.progress_at = 0.0
+        """The monotonic time at which home last reported that the pipe's reader reads."""
         self.dies_of_sigpipe: bool | None = None
         """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
         self.may_know_broken = False
@@ -130,8 +136,8 @@ class CellOutput(CellPipe):
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
         self._source.keep_runs()
 
-    def set_barrier(self, barrier: Barrier) -> None:
-        """Make the output pass ``barrier``, except while the relay copies it in bulk."""
+    def set_barrier(self, barrier: Barrier | None) -> None:
+        """Make the output pass ``barrier``, or the relay's equivalent during an offload. A change applies to the next offload."""
         self._link.barrier = barrier
 
     def start(self) -> None:
@@ -162,33 +168,51 @@ class CellOutput(CellPipe):
         """Whether the guest has written nothing since the last :meth:`drain` or :meth:`sync` began."""
         return self._is_synced and not (self._source.open and unread(self._source.fd))
 
-    def watch(self, pipes: select.epoll, on_dirty: Callable[[], None], *, is_dirty: bool) -> None:
-        """Add the pipe to ``pipes``, and call ``on_dirty`` before data leaves it. ``is_dirty``: home may have earlier data."""
-        self._on_dirty = on_dirty
-        self._reads += is_dirty
-        if self.is_dirty:
-            on_dirty()
-        if self._source.open:
-            pipes.register(self._source.fd, select.EPOLLIN)
+    def watch(self, on_read: Callable[[], None], on_send: Callable[..., None]) -> None:
+        """Call ``on_read()`` before data leaves the pipe, and ``on_send(is_data=…)`` before that data or the end of file is sent."""
+        self._on_read, self._on_send = on_read, on_send
 
     @property
-    def is_dirty(self) -> bool:
-        """Whether the guest has written anything that no :meth:`flush` has seen into home's pipe."""
-        return self._reads > self._reads_written or (self._source.open and unread(self._source.fd) > 0)
+    def is_open(self) -> bool:
+        """Whether :attr:`fd` is still open."""
+        return self._source.open
 
-    async def flush(self) -> asyncio.Future[None]:
-        """Like :meth:`sync`, and return a future for when that output is in home's pipe."""
+    @property
+    def is_readable(self) -> bool:
+        """Whether the pipe has unread output."""
+        return self._source.open and unread(self._source.fd) > 0
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the guest is exiting."""
+        return self._ends()
+
+    def hold(self) -> None:
+        """See :meth:`Link.hold`."""
+        self._link.hold()
+
+    def release(self) -> None:
+        """See :meth:`Link.release`."""
+        self._link.release()
+
+    @contextlib.asynccontextmanager
+    async def emptied(self) -> AsyncIterator[None]:
+        """Take all output from the pipe and the relay, and read no more until the context ends."""
         await self._take_all()
-        written = asyncio.ensure_future(self._confirm(self._reads))
-        await self._link.request(Kind.STOP)
+        yield
         if not self._is_drained:
             self.resume()
-        return written
 
-    async def _confirm(self, reads: int) -> None:
+    async def confirm(self, kind: Kind) -> None:
+        """Wait until the output that is not held has reached the home agent (STOP), or home's pipe (SYNC)."""
         with contextlib.suppress(ConnectionError):  # the guest's exit reports a lost channel
-            await self._link.request(Kind.SYNC)
-        self._reads_written = reads
+            await self._link.request(kind, overtakes=True)
+
+    def report_close(self) -> None:
+        """Report a close that was withheld, in order with the guest's other output."""
+        if self._withheld is not None:
+            self._on_send(is_data=False)
+        super().report_close()
 
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
@@ -209,18 +233,18 @@ class CellOutput(CellPipe):
             self._source.take_all(self._capacity)
 
     def _before_read(self) -> None:
-        self._on_dirty()
+        self._on_read()
         if self.dies_of_sigpipe is None and unread(self._source.fd):
             self.dies_of_sigpipe = _dies_of_sigpipe(self._pids)
 
     def _stream(self, data: bytes) -> None:
-        self._is_synced = False
-        self._reads += 1
+        self._is_synced, self.has_sent = False, True
+        self._on_send(is_data=True)
         if runs := self._source.runs:
             self._link.send_each(runs)
         else:
             self._link.stream(data)
-        if self._link.barrier is None or len(data) >= select.PIPE_BUF:  # the relay would let tokens pass
+        if self.may_offload:
             self._link.offload_source(self._source, in_runs=bool(runs))
 
     def _end(self) -> None:
@@ -228,6 +252,7 @@ class CellOutput(CellPipe):
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.CREDIT:
+            self.progress_at = time.monotonic()
             if self._source.open:
                 self._source.allow(frame.number)
         elif frame.kind is Kind.BROKEN:

@@ -15,7 +15,7 @@ from mig.channels import demand
 from mig.channels.base import Sink, Source
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
-from mig.channels.link import Link
+from mig.channels.link import Barrier, Link
 from mig.channels.tty_modes import (
     PKT_DATA,
     PKT_FLUSHREAD,
@@ -89,7 +89,7 @@ class CellTerminal:
     """The keeper's end of the guest's terminal.
 
     The object owns ``master``; no other process may hold a copy. ``sock`` is the connection to the home agent. ``prefix`` is the unread
-    input from the previous cell. ``pids`` returns the guest's PIDs on this node.
+    input from the previous cell. ``pids`` returns the guest's PIDs on this node. The guest's output passes ``barrier``.
     """
 
     def __init__(
@@ -100,12 +100,14 @@ class CellTerminal:
         prefix: bytes = b"",
         pids: Callable[[], Iterable[int]] = tuple,
         on_lost: Callable[[Exception], None] = _nothing,
+        barrier: Barrier | None = None,
     ) -> None:
         os.set_blocking(master, False)
         packet_mode(master)
         self._master = master
         self._slave = open_slave(master)
         self._link = Link(sock, self._frame, on_lost)
+        self._link.barrier = barrier
         self._source = PacketSource(os.dup(master), self._output, _nothing, self._status, self._all_read)
         self._source.pause()
         self._sink = Sink(os.dup(master), _nothing, _nothing)
@@ -283,7 +285,7 @@ class CellTerminal:
         elif frame.kind is Kind.SYNC:
             self._take_all()
             self._return_input()  # home is about to stop the guest's deputy: the shell reads next
-            self._link.send(Kind.ACK, frame.payload)
+            self._link.acknowledge_in_order(frame.payload)
         else:
             raise FrameError(f"{frame.kind.name} from a terminal's home")
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import socket
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -18,6 +19,8 @@ from mig.channels.output_dedup import OutputDedup
 from mig.channels.records import RunSink
 
 _MAX_SYNCS = 16
+_PROGRESS_S = 0.5
+"""Seconds between the CREDIT frames of 0 by which the keeper learns that its SYNC waits for a reader that is slow, not stalled."""
 
 
 class HomeOutput(HomePipe):
@@ -44,6 +47,7 @@ class HomeOutput(HomePipe):
         self._too_late = 0  # bytes that have arrived after the reader had gone
         self._written, self._progress = 0, asyncio.Event()
         self._syncs: deque[tuple[int, bytes]] = deque()  # unanswered SYNC frames: what must be written first, and the serial
+        self._reported_at = 0.0
         self._watch: HangupWatch | None = None
         try:
             own = reopen(fd, os.O_WRONLY)
@@ -104,6 +108,9 @@ class HomeOutput(HomePipe):
         self._written += n
         self._progress.set()
         self._answer_syncs()
+        if self._syncs and (now := time.monotonic()) - self._reported_at > _PROGRESS_S:
+            self._reported_at = now
+            self._send(Kind.CREDIT, number(0))
         self._grant_credit()
 
     def _answer_syncs(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -42,6 +43,7 @@ class Link:
         self.barrier: Barrier | None = None
         """What data and the end of the stream must pass. Later frames stay behind them, except ACK and CREDIT."""
         self._held = ByteQueue()
+        self._segments: deque[list[tuple[Kind, bytes]]] = deque()  # see hold()
         self._serial = 0
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
@@ -88,15 +90,39 @@ class Link:
         """Return whether :meth:`stream` holds back data."""
         return self._batch.size > 0
 
-    async def request(self, kind: Kind) -> None:
-        """Send STOP, FIN or SYNC and wait for the peer's ACK; raises ``ConnectionError`` when the link is or gets lost."""
+    def hold(self) -> None:
+        """Begin a segment: keep the frames from now on, except ACK and CREDIT, until the matching :meth:`release`."""
+        self._frame_batch()
+        self._segments.append([])
+
+    def release(self) -> None:
+        """Send the oldest segment."""
+        for kind, payload in self._segments.popleft():
+            self._pass_barrier(kind, payload)
+        if self.open:
+            self._send_queued()
+
+    def acknowledge_in_order(self, serial: bytes) -> None:
+        """Send an ACK that does not overtake the data at the barrier."""
+        if self._held.size:
+            self._held.append(header(Kind.ACK, len(serial)) + serial)
+        else:
+            self.send(Kind.ACK, serial)
+
+    async def request(self, kind: Kind, *, overtakes: bool = False) -> None:
+        """Send STOP, FIN or SYNC and wait for the peer's ACK; raises ``ConnectionError`` when the link is or gets lost.
+
+        With ``overtakes`` the frame goes ahead of the segments that :meth:`hold` keeps.
+        """
         if not self.open:
             raise ConnectionResetError(errno.ECONNRESET, "the channel's connection is gone")
         self._serial += 1
         serial, done = self._serial, self._loop.create_future()
         self._waiting[serial] = done
         try:
-            self.send(kind, number(serial))
+            self._frame_batch()
+            (self._pass_barrier if overtakes else self._queue)(kind, number(serial))
+            self._send_queued()
             await done
         finally:
             del self._waiting[serial]
@@ -121,6 +147,12 @@ class Link:
             self._on_lost(e)
 
     def _queue(self, kind: Kind, payload: bytes) -> None:
+        if self._segments and kind not in _REPLIES:
+            self._segments[-1].append((kind, payload))
+        else:
+            self._pass_barrier(kind, payload)
+
+    def _pass_barrier(self, kind: Kind, payload: bytes) -> None:
         is_held = bool(self._held.size) and kind not in _REPLIES
         wait = self.barrier() if self.barrier is not None and not is_held and kind in _NEWS else None
         queue = self._held if is_held or wait is not None else self._out
@@ -131,9 +163,9 @@ class Link:
 
     def _release(self, size: int, _: object) -> None:
         """Send the first ``size`` held bytes. The frames that have come since must pass the barrier anew."""
-        if self.open and self.barrier is not None:
+        if self.open:
             self._out.append(self._held.take(size))
-            if self._held.size and (wait := self.barrier()) is not None:
+            if self._held.size and self.barrier is not None and (wait := self.barrier()) is not None:
                 wait.add_done_callback(partial(self._release, self._held.size))
             else:
                 self._out.append(self._held.take(self._held.size))

@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 
 BUSY = 4
 """A pipe is offloaded after this many reads or DATA frames in a row. An offload costs about as much as copying that many."""
-_TERMS = struct.Struct("=qIHH")
-"""The sender's credit, the window, whether this end sends, and whether the data is in runs."""
+_TERMS = struct.Struct("=qIHBB")
+"""The sender's credit, the window, whether this end sends, whether the data is in runs, and whether it must pass the barrier."""
 _REPORT = struct.Struct("=qq")
 """The sender's credit, and whether the relay has refused because data for us was under way."""
 
@@ -95,13 +95,14 @@ class PipeLink(Link):
         return self._pieces >= BUSY and self._has_relay and self.open and not self._blocked and not self.is_offloaded
 
     def _offload(self, pipe: int, credit: int, *, sends: bool, in_runs: bool) -> bool:
-        if self._is_receiving or self._decoder.has_partial_frame or self._blocked or self._held.size:
+        if self._is_receiving or self._decoder.has_partial_frame or self._blocked or self._held.size or self._segments:
             return False
         try:
             report, theirs = socket.socketpair()
             with theirs, contextlib.ExitStack() as on_error:
                 on_error.enter_context(report)
-                links.offload(self._sock, _TERMS.pack(credit, self._window, sends, in_runs), theirs.fileno(), pipe)
+                terms = _TERMS.pack(credit, self._window, sends, in_runs, self.barrier is not None)
+                links.offload(self._sock, terms, theirs.fileno(), pipe)
                 on_error.pop_all()
         except OSError as e:
             log.info("a pipe cannot be offloaded to the relay: %s", e)

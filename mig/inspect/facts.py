@@ -261,6 +261,9 @@ def _memory(fields: dict[str, str]) -> int:
     return sum(int(fields[k].split()[0]) * 1024 for k in ("RssAnon", "RssShmem", "VmSwap") if k in fields)
 
 
+_PAGERS = frozenset({"less", "more", "most", "pager"})
+
+
 def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) -> list[External]:
     """Return the pipes whose other end is outside the tree (for a guest: those that its keeper proxies). CRIU dumps all others.
 
@@ -287,6 +290,7 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) ->
         capacity = _capacity(outer[inside[0][0]], inside[0][1])
         e = External(known.get(key, len(out)), "pipe", key, direction, inside, shared, alone=not others, capacity=capacity)
         e.mirrored, e.two_way = direction == "r" and bool(scene.semaphores), two_way
+        e.paged = direction == "w" and any("r" in h.access and h.comm in _PAGERS for h in others)
         out.append(e)
     return out
 

@@ -22,7 +22,7 @@ enum { DATA = 1, CREDIT = 5, HEAD = 5, NUMBER = 4, MAX_PAYLOAD = 64 << 10 };
 
 struct offload {
 	struct ring *ring;
-	int report;
+	int report, is_ordered;
 	int64_t granted;                   /* the position in the ring's stream up to which the sender has credit */
 	unsigned char head[HEAD + NUMBER]; /* the beginning of the peer's current frame */
 	size_t have, want;                 /* bytes of it in head, and how many are needed next */
@@ -102,7 +102,7 @@ void offload_start(struct conn *c, const struct offload_order *order, const int 
 		free(o);
 		return;
 	}
-	o->report = fds[0], o->granted = order->credit, o->want = HEAD;
+	o->report = fds[0], o->granted = order->credit, o->want = HEAD, o->is_ordered = order->is_ordered;
 	c->offload = o;
 	c->plain_in = c->plain_in ? c->plain_in : PERHAPS; /* frames that the owner sent before the command */
 	add_offload(o->report, c);
@@ -209,6 +209,11 @@ int offload_advance(struct conn *c)
 }
 
 /* -- to the peer -------------------------------------------------------------------------------------------------------------- */
+
+int offload_is_ordered(const struct conn *c)
+{
+	return c->offload && c->offload->is_ordered;
+}
 
 int offload_has_frames(const struct conn *c)
 {

@@ -1,9 +1,10 @@
-/* output_order: the host's relay holds a guest's change to a file, or its packets, until its earlier output is in the pipes that have other writers.
+/* output_order: the host's relay holds a guest's change to a file, its packets, or the data of an offloaded pipe, until its earlier output
+ * is in the pipes that have other writers.
  *
  * See mig/cell/resources/output_order.py. One poll(2) tells whether output may be in flight. If so, the request is set aside, as if it had
  * not been read yet, until the keeper echoes a u64 ticket. Other requests pass. One ticket is outstanding at a time. Ticket 0 from the
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
- * writes and packets, which are seldom a signal.
+ * writes, packets and pipes, which are seldom a signal.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -16,9 +17,10 @@
 /* In the order in which they must be polled: the keeper sets DIRTY before it reads a pipe. */
 enum { PIPES, DIRTY, POLLED };
 enum { SILENT_MS = 10000 }; /* the keeper itself may be waiting for an inode that a held request has locked */
-enum { LOCKED_NODES = 4096 };
+enum { NODES = 4096 };
 enum { TOKEN = 4096 }; /* a write of this size is data */
-enum { NO_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
+enum { LOG_MS = 5, LOG_BURST = 200 }; /* a file is a log while more writes than these, one in each such interval, would be held */
+enum { NO_SIGNAL, UNLIKELY_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
 #define BRIEF (1ULL << 63)
 
 struct held {
@@ -36,7 +38,8 @@ static struct held *first;
 static uint64_t wanted, asked, answered;
 static uint64_t strict; /* the last ticket that is not BRIEF */
 static long heard_at;
-static unsigned char was_locked[LOCKED_NODES]; /* by node; a collision only holds a close in vain */
+static unsigned char was_locked[NODES]; /* by node; a collision only holds a close in vain */
+static long log_until[NODES];            /* likewise; the token bucket of is_log */
 
 static void ask(void)
 {
@@ -79,8 +82,18 @@ void output_order_receive(void)
 	}
 }
 
-/* Return whether another process may take the request for its turn: it changes a name or attributes, may release a lock, or is a short
- * write that waits for home anyway, as it does if others write the file too. */
+/* Count a write that follows new output, and return whether there are too many of them to give each a round trip. */
+static int is_log(uint64_t node)
+{
+	long now = now_ms(), *until = &log_until[node % NODES];
+	if (*until > now + LOG_BURST * LOG_MS)
+		return 1;
+	*until = (*until > now ? *until : now) + LOG_MS;
+	return 0;
+}
+
+/* Return whether another process may take the request for its turn: it changes a name or attributes, may release a lock, or is a write.
+ * That is more likely, and cheaper to hold, if it is short and waits for home anyway, as it does if others write the file too. */
 static int classify(const struct fuse_in_header *in, const unsigned char *body, size_t size)
 {
 	union {
@@ -96,23 +109,23 @@ static int classify(const struct fuse_in_header *in, const unsigned char *body, 
 	case FUSE_OPEN:
 		return b.open.flags & (O_ACCMODE | O_TRUNC) ? SIGNAL : NO_SIGNAL;
 	case FUSE_SETLK: case FUSE_SETLKW:
-		was_locked[in->nodeid % LOCKED_NODES] = 1;
+		was_locked[in->nodeid % NODES] = 1;
 		return b.lock.lk.type != F_WRLCK ? SIGNAL : NO_SIGNAL;
 	case FUSE_FLUSH:
-		return was_locked[in->nodeid % LOCKED_NODES] ? SIGNAL : NO_SIGNAL;
+		return was_locked[in->nodeid % NODES] ? SIGNAL : NO_SIGNAL;
 	case FUSE_WRITE:
-		if (b.write.size < TOKEN && !(b.write.write_flags & FUSE_WRITE_CACHE) && !behind_delegates(in->nodeid, b.write.fh))
-			return POSSIBLE_SIGNAL;
+		if (!(b.write.write_flags & FUSE_WRITE_CACHE))
+			return b.write.size < TOKEN && !behind_delegates(in->nodeid, b.write.fh) ? POSSIBLE_SIGNAL : UNLIKELY_SIGNAL;
 	}
 	return NO_SIGNAL;
 }
 
-/* Return how strictly the request or the packets must wait; NO_SIGNAL: not at all. */
+/* Return how strictly the request, packets or frames must wait; NO_SIGNAL: not at all. */
 static int must_wait(const struct conn *c, const unsigned char *message, size_t n)
 {
 	struct fuse_in_header in;
-	if (c->fuse == TUN)
-		return keeper >= 0 && tunnel_has_data(message, n) && poll(polled, POLLED, 0) ? POSSIBLE_SIGNAL : NO_SIGNAL;
+	if (c->fuse != FUSE)
+		return keeper >= 0 && (c->offload || tunnel_has_data(message, n)) && poll(polled, POLLED, 0) ? POSSIBLE_SIGNAL : NO_SIGNAL;
 	if (n < sizeof in)
 		return NO_SIGNAL;
 	memcpy(&in, message, sizeof in);
@@ -120,7 +133,9 @@ static int must_wait(const struct conn *c, const unsigned char *message, size_t 
 		return first ? POSSIBLE_SIGNAL : NO_SIGNAL;
 	int is_guest = in.uid || (keeper_pid && in.pid != keeper_pid);
 	int kind = classify(&in, message + sizeof in, n - sizeof in);
-	return kind && keeper >= 0 && is_guest && poll(polled, POLLED, 0) ? kind : NO_SIGNAL;
+	if (!kind || keeper < 0 || !is_guest || !poll(polled, POLLED, 0))
+		return NO_SIGNAL;
+	return kind == UNLIKELY_SIGNAL && is_log(in.nodeid) ? NO_SIGNAL : kind;
 }
 
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
@@ -134,7 +149,7 @@ int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 	wanted = asked + (keeper >= 0);
 	if (kind == SIGNAL)
 		strict = wanted;
-	c->is_held = c->fuse == TUN;
+	c->is_held = c->fuse != FUSE;
 	*h = (struct held){NULL, c, wanted, n};
 	memcpy(h->message, message, n);
 	while (*last)
@@ -160,7 +175,7 @@ size_t output_order_take(struct conn *c, unsigned char *message)
 	free(h);
 	c->is_held = 0;
 	for (c = all; c; c = c->next) /* one may have yielded to this request, or have the next */
-		c->again |= c->fuse == FUSE || c->fuse == TUN;
+		c->again |= c->fuse == FUSE || c->is_held || c->fuse == TUN;
 	return n;
 }
 
@@ -178,8 +193,7 @@ void output_order_drop(const struct conn *c)
 void output_order_check(void)
 {
 	if (asked != answered && now_ms() - heard_at >= SILENT_MS) {
-		if (strict > answered)
-			send(keeper, &(uint64_t){0}, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL);
+		send(keeper, &(uint64_t){0}, sizeof asked, MSG_DONTWAIT | MSG_NOSIGNAL);
 		answered = asked = wanted;
 	}
 }

@@ -42,7 +42,7 @@ struct conn {
 		uint16_t queue;
 	} forwarded[2];
 	int alone;                /* TUN: packets come one at a time */
-	int is_held;              /* TUN: packets wait for the guest's output (output_order.c) */
+	int is_held;              /* packets or an offload's frames wait for the guest's output (output_order.c) */
 	SSL *ssl;
 	struct buffer out;        /* records that the kernel has not taken yet */
 	int handshake_done;               /* the handshake has finished, successfully or not */
@@ -95,7 +95,8 @@ struct offload_order {
 	int64_t credit;  /* bytes that the sender may still send; negative after a drain */
 	uint32_t window; /* the channel's flow control window */
 	uint16_t sends;  /* whether the pipe is read, rather than written */
-	uint16_t in_runs; /* whether home's pipe has other writers */
+	uint8_t in_runs; /* whether home's pipe has other writers */
+	uint8_t is_ordered; /* whether the data must wait for the guest's output to such pipes (output_order.c) */
 };
 void offload_start(struct conn *c, const struct offload_order *order, const int fds[3]); /* takes ownership of fds; c may be NULL */
 void offload_stop(struct conn *c);                                   /* begin to hand the pipe back */
@@ -103,6 +104,7 @@ void offload_free(struct conn *c);                                   /* end at o
 size_t offload_space(struct conn *c, unsigned char **to);            /* as plain_space */
 void offload_received(struct conn *c, size_t n);                     /* as plain_received */
 int offload_advance(struct conn *c);                                 /* call after receiving; returns 1 if the offload has ended */
+int offload_is_ordered(const struct conn *c);                        /* see struct offload_order */
 int offload_has_frames(const struct conn *c);                        /* whether offload_frames has something */
 size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes frames for the peer, and returns their length */
 
@@ -144,7 +146,7 @@ size_t prefetch_overdue(struct conn *c, unsigned char *to);                /* as
 /* output_order.c */
 void output_order_connect(const int fds[3], uint32_t pid); /* the keeper's socket, PIPES and DIRTY; its PID if the guest is root's, else 0 */
 void output_order_receive(void);                           /* that socket is readable */
-int output_order_hold(struct conn *c, const unsigned char *message, size_t n); /* 0: the request may pass */
+int output_order_hold(struct conn *c, const unsigned char *message, size_t n); /* 0: the request, packets or frames may pass */
 struct conn *output_order_next(void);                      /* the connection of the first request that may pass now, or NULL */
 size_t output_order_take(struct conn *c, unsigned char *message); /* that request and its length, if it is this connection's; else 0 */
 void output_order_drop(const struct conn *c);              /* the connection is dead */

@@ -86,7 +86,10 @@ static int read_plain(struct conn *c)
 		return 0;
 	if (c->lasting)
 		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
-	size_t own = c->offload && !c->plain_in ? offload_frames(c, to, room) : behind_overdue(c, to, room); /* the owner's frames go first */
+	int is_offloads_turn = c->offload && !c->plain_in && !c->is_held; /* the owner's frames go first */
+	size_t own = is_offloads_turn ? offload_frames(c, to, room) : behind_overdue(c, to, room);
+	if (own && offload_is_ordered(c) && output_order_hold(c, to, own))
+		return 1;
 	if (!own)
 		own = cache_overdue(c, to);
 	if (!own && !(own = prefetch_overdue(c, to)) && !behind_timeout(c))
@@ -95,7 +98,7 @@ static int read_plain(struct conn *c)
 	if (!own && !held && c->fuse == FUSE && output_order_next() && behind_excludes(output_order_next()))
 		return 0; /* more promises would keep that connection waiting */
 	if (!held && c->is_held)
-		return 0; /* packets stay in order */
+		return 0; /* packets and frames stay in order */
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;

@@ -126,7 +126,7 @@ def test_a_reader_that_exits_releases_a_held_change(lab: Any) -> None:
 def test_a_reader_that_waits_for_a_held_change_gets_it_with_a_warning(lab: Any) -> None:
     job = "{ mosrun -N n2 sh -c 'printf %200000s x & sleep 1; touch a b c; wait'; true; } | { await c; wc -c; }"
     said = lab.run("n1", SETUP + job, 1000, check=True)
-    assert (said.stdout, said.stderr.count("its reader was more than 30 s behind")) == ("200000\n", 1)
+    assert (said.stdout, said.stderr.count("its reader has read nothing for 30 s")) == ("200000\n", 1)
 
 
 @pytest.mark.thorough
@@ -140,34 +140,43 @@ def test_a_guest_whose_changes_are_held_all_the_time_can_move(lab: Any) -> None:
 
 BY_TOKEN = """
 import os, socket, subprocess, sys, time
-way = sys.argv[1]
+way, output, number, keeps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4] == "shared"
 GUEST = r'''
 import os, socket, sys
-output, token = map(int, sys.argv[1:3])
-if sys.argv[3] == "unix":
+way, output, token = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+if way == "unix":
     (s := socket.socket(socket.AF_UNIX)).connect(f"\\0turns-{os.getppid()}")
     token = s.detach()
-elif sys.argv[3] == "tcp":
+elif way == "tcp":
     token = socket.create_connection(("127.0.0.1", int(sys.argv[4]))).detach()
-elif sys.argv[3] == "file":
+elif "file" in way:
     token = os.open("turn", os.O_WRONLY)
 assert os.path.isdir("/.cell")
-while os.read(0, 1):
+while order := os.read(0, 1):
+    if order == b"b":
+        os.write(token, bytes(1 << 20))
+        continue
     os.write(output, b"a\\n" * 100000)
     os.write(token, b"your turn")
 '''
-ours, token = os.pipe()
+stdout = os.dup2(1, 20)
+ours, first = os.openpty() if way == "terminal" else os.pipe()
+token = os.dup2(first, 21)
+os.close(first)
 servers = {"unix": socket.create_server(f"\\0turns-{os.getpid()}", family=socket.AF_UNIX), "tcp": socket.create_server(("127.0.0.1", 0))}
-if way == "file":
-    ours = os.open("turn", os.O_RDWR | os.O_CREAT)
-output, number, ends = {"stderr": (1, 2, {"stderr": token}), "stdout": (2, 1, {"stdout": token, "stderr": 1})}.get(way, (1, token, {}))
-command = ["mosrun", "-N", "n2", "python3", "-S", "-c", GUEST, str(output), str(number), way, str(servers["tcp"].getsockname()[1])]
-guest = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[token], bufsize=0, **ends)
-if way != "shared pipe":
+if "file" in way:
+    ours = os.open("turn", os.O_CREAT | (os.O_RDWR if way == "file" else os.O_RDONLY))
+command = ["mosrun", "-N", "n2", "python3", "-S", "-c", GUEST, way, str(output), str(number), str(servers["tcp"].getsockname()[1])]
+redirect = f'exec "$@" >/dev/null {output}>&{stdout} {number}>&{token} {stdout}>&- {token}>&-'
+guest = subprocess.Popen(["bash", "-c", redirect, "-", *command], stdin=subprocess.PIPE, pass_fds=[stdout, token], bufsize=0)
+if not keeps:
     os.close(token)
 if way in servers:
     ours = servers[way].accept()[0].detach()
 for _ in range(8):
+    left = way == "bulk" and guest.stdin.write(b"b") << 20
+    while left:
+        left -= len(os.read(ours, left))
     guest.stdin.write(b".")
     while not os.read(ours, 99) and guest.poll() is None:
         time.sleep(0.001)
@@ -176,12 +185,15 @@ guest.stdin.close()
 sys.exit(guest.wait())
 """
 SLOW_CAT = "import os, time\nwhile data := os.read(0, 16384): os.write(1, data); time.sleep(0.002)"
+WAYS = ["pipe 1 3 own", "pipe 1 2 own", "pipe 2 1 own", "pipe 3 1 own", "unix 1 3 own", "tcp 1 3 own", "tcp 4 3 own", "file 1 3 own"]
+WAYS += ["pipe 1 3 shared", "pipe 2 1 shared", "pipe 3 2 shared", "bulk 1 3 own", "bulk 2 1 shared", "terminal 1 2 own", "own_file 1 3 own"]
+"""How the token goes, the guest's descriptors for output and token, and whether the token's pipe has another writer."""
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("way", ["pipe", "shared pipe", "unix", "tcp", "file", "stderr", "stdout"])
+@pytest.mark.parametrize("way", WAYS)
 def test_output_precedes_a_token(lab: Any, way: str) -> None:
-    job = f"python3 -c {shlex.quote(BY_TOKEN)} '{way}' | python3 -c {shlex.quote(SLOW_CAT)} | uniq -c"
+    job = f"python3 -c {shlex.quote(BY_TOKEN)} {way} | python3 -c {shlex.quote(SLOW_CAT)} | uniq -c"
     said = lab.run("n1", SETUP + job, 1000, check=True)
     assert (said.stdout.split(), said.stderr) == (["100000", "a", "1", "b"] * 8, "")
 
@@ -218,4 +230,51 @@ def test_the_last_message_arrives_although_output_is_stalled(lab: Any, kind: str
 print((s if s.type == SOCK_DGRAM else s.accept()[0]).recv(9), len(sys.stdin.buffer.read()))"""
     job = f"{{ await a; mosrun -N n2 python3 -c {shlex.quote(guest)}; true; }} | python3 -c {shlex.quote(reader)}"
     said = lab.run("n1", SETUP + job, 1000, check=True)
-    assert (said.stdout, said.stderr) == ("b'last' 200000\n", "")
+    assert (said.stdout, said.stderr.count("has read nothing for 5 s")) == ("b'last' 200000\n", 1)
+
+
+MESSAGE = "mosrun -N n2 sh -c ': > a; printf %200000s x; echo message >&2'; true"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("reader", ["slow", "pager"])
+def test_a_message_waits_without_a_warning_for_a_reader_that_will_go_on(lab: Any, reader: str) -> None:
+    """The message is in a pipe that the reader does not read, so the reader can check that it has not come early."""
+    pause = "for i in $(seq 14); do head -c 4096; sleep 0.5; done" if reader == "slow" else "sleep 7"
+    script = f"#!/bin/sh\nuntil test -e a; do sleep 0.05; done; {pause}; test -s messages && touch failed; cat"
+    job = f"echo {shlex.quote(script)} > {reader}; chmod +x {reader}; "
+    job += f"{{ {{ {MESSAGE}; }} 3>&- | ./{reader} | wc -c >&3; }} 2>&1 | cat > messages"
+    said = lab.run("n1", f"{SETUP}exec 3>&1; {job}; cat messages; test ! -e failed", 1000, check=True)
+    assert said.stdout == "200000\nmessage\n"
+
+
+@pytest.mark.thorough
+def test_closing_standard_error_at_the_exit_gives_no_warning_however_late_the_reader(lab: Any) -> None:
+    job = "{ mosrun -N n2 sh -c ': > a; printf %200000s x; exec 2>&-; sleep 0.1'; true; } | { await a; sleep 7; wc -c; }"
+    said = lab.run("n1", SETUP + job, 1000, check=True)
+    assert (said.stdout, said.stderr) == ("200000\n", "")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("message", "to"), [("echo message >&2", "n3"), ("true", "home")])
+def test_a_move_that_cannot_wait_for_the_reader_gives_a_warning(lab: Any, message: str, to: str) -> None:
+    writer = f"printf %200000s x; {message}; printf written > /proc/self/comm; until test -e go; do sleep 0.05; done"
+    job = f"{{ mosrun -N n2 sh -c '{writer}' & read -r < /tmp/move-now; move $! {to}; touch go; wait; }} | {{ await go; wc -c; }}"
+    shell = lab.spawn("n1", f"mkfifo /tmp/move-now; {SETUP}{job}; rm /tmp/move-now; test -e failed || echo moved", 1000)
+    lab.wait_for(lambda: lab.run("n2", ["pgrep", "-x", "written"]).stdout, "the guest has written")
+    lab.run("n1", "echo > /tmp/move-now", 1000, check=True)
+    lab.wait_for(lambda: not lab.alive("n1", shell), "the end")
+    assert all(part in lab.output("n1", shell) for part in ("200000\n", "may be interleaved", "moved\n"))
+
+
+ALTERNATES = """
+import os, random
+for i in range(20000): os.write(random.choice((1, 2, 3)), b"%d\\n" % i)
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_that_alternates_between_shared_pipes_loses_nothing(lab: Any) -> None:
+    guest = f"mosrun -N n2 python3 -c {shlex.quote(ALTERNATES)}; true"
+    job = f"{{ {{ {{ {guest}; }} | cat > 1; }} 2>&1 | cat > 2; }} 3>&1 | cat > 3; sort -cn 1 && sort -cn 2 && sort -cn 3"
+    lab.run("n1", f"{SETUP}{job} && sort -mn 1 2 3 | cmp - <(seq 0 19999)", 1000, check=True)

@@ -18,7 +18,7 @@ from functools import partial
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
-from mig.cell.resources.output_order import OutputOrder
+from mig.cell.resources.output_order import OutputOrder, interleaved
 from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
@@ -59,6 +59,8 @@ class Proxies:
         """PID of the home agent if it runs on this node, otherwise 0."""
         self.order: OutputOrder | None = None
         """What orders all else after the shared outputs. Set it before :meth:`start`; it is closed with the proxies."""
+        self.warnings: list[str] = []
+        """The warnings that the user has yet to get."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -130,6 +132,8 @@ class Proxies:
                 continue
             if e.id in self.prefixes or e.id in busy:
                 alternatives.add(e.id)
+                if e.dir == "w" and e.shared:  # what it does at home passes no relay that could hold it
+                    self.warnings.append(interleaved("its reader was behind when it came home"))
                 continue
             self.proxied.discard(e.id)
             self._keys[e.id] = self._home_keys[e.id]
@@ -156,31 +160,30 @@ class Proxies:
                 self._live[e.id] = self._socket(e.id, socket.socket(fileno=self._ours.pop(e.id)), sock, prefix, guest)
             else:
                 prefix = self.prefixes.pop(e.id, b"")
-                self._live[e.id] = CellTerminal(tty_masters[e.id], sock, prefix=prefix, pids=guest.pids, on_lost=_lost)
+                master = tty_masters[e.id]
+                self._live[e.id] = CellTerminal(master, sock, prefix=prefix, pids=guest.pids, on_lost=_lost, barrier=self.barrier)
         self._order_outputs()
         for p in list(self._live.values()):
             p.start()
 
-    def _order_outputs(self) -> None:
-        """Make changes to files wait for all shared outputs, and the other channels for a shared standard output and error.
+    def _outputs(self) -> list[tuple[External, CellOutput]]:
+        return [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
 
-        The order of writes to two pipes is unknown, so standard output goes first. A full pipe with a higher descriptor holds back no
-        channel, because it is often a queue into which another thread writes.
-        """
-        if self.order is None:
-            return
-        pipes = [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
-        self.order.standard = [p for e, p in pipes if e.shared and _descriptor(e) <= _STDERR]
-        for e, p in pipes:
-            if e.shared:
-                self.order.add(p)
-            below = min(_descriptor(e), _STDERR + 1) if e.shared else _STDERR + 1
-            if first := [output for other, output in pipes if other.shared and _descriptor(other) < below]:
-                p.set_barrier(partial(self.order.barrier, first, is_strict=_descriptor(e) > _STDERR))
+    def _order_outputs(self) -> None:
+        """Make all that leaves the cell wait for the shared outputs. The relay cannot order those among themselves."""
+        shared = sum(e.shared for e, _ in self._outputs())
+        for e, p in self._outputs():
+            p.may_offload = self.order is None or not e.shared or shared == 1
+            is_strict = _descriptor(e) > _STDERR
+            if self.order is not None and e.shared:
+                p.set_barrier(None)
+                self.order.add(p, is_strict=is_strict, is_paged=e.paged)
+            elif self.order is not None and shared:
+                p.set_barrier(partial(self.order.barrier, is_strict=is_strict))
 
     def barrier(self) -> asyncio.Future[None] | None:
-        """Return what a message or signal that the guest has just sent must wait for, if anything: its shared standard outputs."""
-        return self.order.barrier(self.order.standard, is_strict=False) if self.order is not None else None
+        """Return what a message or signal that the guest has just sent must wait for, if anything: its shared outputs."""
+        return self.order.barrier() if self.order is not None else None
 
     async def _pass_barriers(self) -> None:
         if self.order is not None:
@@ -245,12 +248,14 @@ class Proxies:
             if isinstance(p, CellPipe):
                 await p.sync()
 
-    def share_outputs(self) -> None:
-        """Prepare the output pipes for another writer, a part. It may write after the next :meth:`sync`."""
-        for e in self.externals:
-            if isinstance(p := self._live.get(e.id), CellOutput):
-                e.shared = True
-                p.share()
+    async def share_outputs(self) -> None:
+        """Prepare the output pipes for another writer, a part, and :meth:`sync`."""
+        for _, p in self._outputs():
+            p.share()
+            p.may_offload = False  # the relay would make a pipe that is offloaded as unshared wait for itself
+        await self.sync()
+        for e, _ in self._outputs():
+            e.shared = True
         self._order_outputs()
 
     def mirrors(self) -> dict[int, CellMirror]:

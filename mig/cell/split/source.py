@@ -106,8 +106,7 @@ class SplitSource(HostSource):
             case Step.DUMP:
                 await self._dump()
             case Step.DRAIN:
-                self.proxies.share_outputs()
-                await self.proxies.sync()
+                await self.proxies.share_outputs()
                 self.prepared.sync()
                 if renamed := set((await self.keeper.ask_agent(SyncPart(), home.Expired)).misnamed) - self.misnamed:
                     raise Changed(f"{min(renamed)} was renamed or replaced at home in the middle of the move", hint="try again")
