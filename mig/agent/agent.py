@@ -75,6 +75,7 @@ class Agent:
         self.externals = Externals(
             pid, self.deputy.close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
             lambda *what: self.supervisor.on_output_differs(*what), self._on_connection_failed,
+            lambda why: self._notify(home.Notice(kind="error", text=why, prints=True)),
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.keepers, self.deputy, self.externals)
@@ -309,16 +310,18 @@ class Agent:
                 g.post(lc.RootExited(k.epoch, status))
             case home.Survivors() as survivors if is_current:
                 self.root_exit.on_survivors(survivors)
-            case home.Exit(status=status, positions=positions, unaware=unaware) if is_current:
+            case home.Exit(status=status, positions=positions, unaware=unaware, aware=aware) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
                 self.resources.names.close()
-                self.externals.unaware = unaware or {}
+                self.externals.unaware, self.externals.aware = unaware or {}, aware or []
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
         self.moves.on_arrival(k.epoch, m.proxied)
         self.children.on_running(k.epoch)
+        if not m.orders_output:
+            self.externals.warn_of_other_writers(m.proxied, f"{g.row.where} runs an older version")
         self.resources.names.update(k.epoch, [])
         self.conflicts.on_arrival(m.answers, m.offers)
         if why := m.no_network and (self.resources.network.why_not or m.no_network):

@@ -75,8 +75,9 @@ class RunningKeeper(DestinationKeeper):
         proxied = sorted(self.proxies.proxied)
         await self._ping()
         runs = home.Running(
-            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
-        )
+            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None,
+            orders_output=True,
+        )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
             await self.tell_agent(notice)
@@ -146,7 +147,7 @@ class RunningKeeper(DestinationKeeper):
             await self.network.drain(self.proxies.order, is_killed=os.WIFSIGNALED(status))
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
-            await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware()))
+            await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware(), aware=self.proxies.aware()))
             self._has_exited = True
             self.over.set()
         elif not self._without_files:

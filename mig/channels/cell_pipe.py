@@ -24,6 +24,7 @@ from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPrevi
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
 from mig.kernel import procfs
+from mig.kernel.tracepoints import Counter
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -104,13 +105,13 @@ def _has_writer(fd: int) -> bool:
 
 
 class CellOutput(CellPipe):
-    """A pipe that the guest writes; ``fd`` is its reading end. ``pids`` returns the guest's PIDs on this node."""
+    """A pipe that the guest writes; ``fd`` is its reading end. ``pids`` returns the guest's PIDs on this node, which are in ``cgroup``."""
 
     _link: PipeLink
 
     def __init__(
         self, fd: int, sock: socket.socket, pids: Callable[[], Iterable[int]], ends: Callable[[], bool],
-        on_lost: Callable[[Exception], None],
+        on_lost: Callable[[Exception], None], cgroup: str,
     ) -> None:  # fmt: skip
         super().__init__(PipeLink(sock, self._frame, on_lost, OUTPUT_WINDOW, lambda credit: self._source.set_credit(credit)), ends)
         os.set_blocking(fd, False)
@@ -119,7 +120,7 @@ class CellOutput(CellPipe):
         self._source.pause()
         self._source.before_read = self._before_read
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
-        self._pids = pids
+        self._pids, self._cgroup = pids, cgroup
         self._on_read: Callable[[], None] = _nothing
         self._on_send: Callable[..., None] = _nothing
         self.fd = fd
@@ -129,8 +130,12 @@ class CellOutput(CellPipe):
         """The monotonic time at which home last reported that the pipe's reader reads."""
         self.dies_of_sigpipe: bool | None = None
         """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
-        self.may_know_broken = False
-        """Whether the guest still had the pipe open when it lost its reader."""
+        self._sigpipes: Counter | None = None
+
+    @property
+    def has_failed_write(self) -> bool:
+        """Whether the guest has caused a SIGPIPE, even an ignored one, since this pipe lost its reader. It may be for another pipe."""
+        return self._sigpipes is not None and self._sigpipes.read() > 0
 
     def share(self) -> None:
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
@@ -223,6 +228,8 @@ class CellOutput(CellPipe):
         """Close the connection and the pipe; idempotent."""
         super().close()
         self._source.close()
+        if self._sigpipes is not None:
+            self._sigpipes.close()
 
     async def _take_all(self) -> None:
         self._source.pause()
@@ -256,7 +263,9 @@ class CellOutput(CellPipe):
             if self._source.open:
                 self._source.allow(frame.number)
         elif frame.kind is Kind.BROKEN:
-            self.may_know_broken |= self._source.open and _has_writer(self._source.fd)
+            if self._cgroup and not self.dies_of_sigpipe and self._source.open and _has_writer(self._source.fd):
+                with contextlib.suppress(OSError):  # then the guest may get a needless warning
+                    self._sigpipes = Counter("signal/signal_generate", f"sig == {signal.SIGPIPE:d}", cgroup=self._cgroup)
             self._source.close()  # without a reader the guest gets SIGPIPE, as at home
         else:
             raise FrameError(f"{frame.kind.name} from the reader of a pipe")
@@ -452,17 +461,18 @@ def cell_pipe(
     pids: Callable[[], Iterable[int]] = tuple,
     ends: Callable[[], bool] = lambda: False,
     on_lost: Callable[[Exception], None] = _nothing,
+    cgroup: str = "",
 ) -> CellPipe:
     """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
     :meth:`CellPipe.start`.
 
-    ``sock`` is the connection to the home agent. ``pids`` returns the guest's PIDs on this node. ``prefix`` matters only for "r".
-    For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
+    ``sock`` is the connection to the home agent. ``pids`` returns the guest's PIDs on this node, which are in ``cgroup``. ``prefix``
+    matters only for "r". For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":
         return CellInput(fd, sock, prefix, shared, pids, ends, on_lost)
-    output = CellOutput(fd, sock, pids, ends, on_lost)
+    output = CellOutput(fd, sock, pids, ends, on_lost, cgroup)
     if shared:
         output.share()
     return output

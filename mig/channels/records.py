@@ -18,6 +18,11 @@ from mig.channels.tty_modes import unread
 from mig.kernel import libc
 
 
+def interleaved(why: str) -> str:
+    """Return the warning that the guest's output may be out of order with that of the pipe's other writers."""
+    return f"its output may be interleaved with that of others in the same pipe, because {why}; check that output"
+
+
 class RunReader:
     """Reads runs from non-blocking pipes that have no other reader. tee(2) into a pipe of one page reveals the length of the first."""
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import NamedTuple
 
+from mig.kernel.inotify import IN_CLOSE_WRITE, IN_OPEN
 from mig.kernel.libc import oserror
 from mig.kernel.ready import readable
 from mig.kernel.tracepoints import close_later
@@ -100,3 +101,29 @@ class ListingDetector:
         """Stop detecting. Idempotent."""
         fds, self._fds = self._fds, []
         close_later(fds)
+
+
+class OpenWatcher:
+    """Reports who opens these pipes, or closes them after writing. The constructor needs root and Linux 6.8, and raises ``OSError``."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.fd = int(_libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID, os.O_RDONLY))
+        if self.fd < 0:
+            oserror("fanotify_init")
+        for path in paths:
+            if _libc.fanotify_mark(self.fd, _FAN_MARK_ADD, IN_OPEN | IN_CLOSE_WRITE, _AT_FDCWD, os.fsencode(path)) < 0:
+                self.close()
+                oserror("fanotify_mark", path)
+
+    def read(self) -> Iterator[tuple[int, int]]:
+        """Yield the PID and the inotify mask of each queued event, without blocking."""
+        while readable(self.fd, seconds=0):
+            data, at = os.read(self.fd, 1 << 16), 0
+            while at < len(data):
+                length, _, _, _, mask, _, pid = _EVENT.unpack_from(data, at)
+                at += length
+                yield pid, mask
+
+    def close(self) -> None:
+        """Stop watching."""
+        close_later([self.fd])

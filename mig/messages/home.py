@@ -85,6 +85,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper takes checkpoints (``save``)."""
     no_network: str | None = None
     """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
+    orders_output: bool | None = None
+    """Whether the keeper keeps output to a pipe with other writers in order, or warns if it cannot."""
 
 
 @record(frozen=True, kw_only=True)
@@ -173,6 +175,8 @@ class Exit(Message, op="exit", by="the keeper"):
     """The final offsets of the files that the guest shared with processes at home, by file index."""
     unaware: dict[int, bool] | None = None
     """The output pipes, by external ID, in which no write has failed for lack of a reader; for each, whether that would have killed it."""
+    aware: list[int] | None = None
+    """The output pipes in which a write has failed. The guest has had any others only in an earlier cell, or has them directly."""
 
 
 @record(frozen=True, kw_only=True)

@@ -189,3 +189,48 @@ def test_a_guest_that_has_run_ahead_of_an_exiting_reader(lab: Any, action: str, 
     reader = "until test -e /tmp/d/written; do sleep 0.05; done"
     said = lab.run("n1", f'mosrun -N n2 python3 -S -c "{writer}" | {{ {reader}; }}; echo ${{PIPESTATUS[0]}}', 1000, check=True)
     assert (said.stdout, bool(said.stderr), "would have failed" in said.stderr) == (f"{status}\n", is_warned, is_warned)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("then", "to"), [("true", ""), ("env echo more", ""), ("exec >&-", "n3"), ("true", "home")])
+def test_a_shell_that_has_missed_sigpipe_gets_a_warning(lab: Any, then: str, to: str) -> None:
+    """Its child has finished only because of the buffer. It gets none if a later write fails, as in any pipeline with ``head``."""
+    broken = "import select; p = select.poll(); p.register(1, 0); p.poll()"
+    writer = f"head -c 300000 /dev/zero; : > written; python3 -c '{broken}'; {then}; : > broken; until test -e go; do sleep 0.05; done"
+    move = f"migrate $pid {to} > /dev/null || echo failed" if to else ":"
+    job = "cd /tmp/d; mkfifo pid; { echo $BASHPID > pid; exec mosrun -N n2 sh -c \"$0\"; } | until test -e written; do sleep 0.05; done &"
+    job += f" read pid < pid; until test -e broken; do sleep 0.05; done; {move}; touch go; wait"
+    said = lab.run("n1", ["bash", "-c", job, writer], 1000, check=True)
+    assert (said.stdout, "would have failed" in said.stderr) == ("", "more" not in then)
+
+
+NONBLOCKING = """
+import os, select, sys
+for fd in (0, 1): os.set_blocking(fd, sys.argv[1] == "home")
+while select.select([0], [], []) and (data := os.read(0, 100_000)):
+    while data:
+        try: data = data[os.write(1, data) :]
+        except BlockingIOError: select.select([], [1], [])
+"""
+AROUND_IT = """
+import os, subprocess, sys, threading, time
+data, (r, feed), (drain, w) = os.urandom(3 << 20), os.pipe(), os.pipe()
+guest = subprocess.Popen(["mosrun", "-N", "n2", "python3", "-S", "-c", *sys.argv[1:]], stdin=r, stdout=w)
+os.write(feed, b"."), os.read(drain, 1)
+for fd in (r, w): os.set_blocking(fd, sys.argv[2] != "home")
+def write():
+    with open(feed, "wb") as f: f.write(data)
+threading.Thread(target=write).start()
+got = bytearray()
+while len(got) < len(data):
+    got += os.read(drain, 30_000)
+    time.sleep(0.001)
+print(got == data, guest.wait(), {os.get_blocking(fd) for fd in (r, w)})
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("where", ["home", "guest"])
+def test_o_nonblock_on_one_side_of_a_shared_pipe_end_changes_no_data(lab: Any, where: str) -> None:
+    said = lab.run("n1", ["python3", "-c", AROUND_IT, NONBLOCKING, where], 1000, check=True)
+    assert (said.stdout, said.stderr) == (f"True 0 {{{where != 'home'}}}\n", "")

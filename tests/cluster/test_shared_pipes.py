@@ -278,3 +278,12 @@ def test_a_guest_that_alternates_between_shared_pipes_loses_nothing(lab: Any) ->
     guest = f"mosrun -N n2 python3 -c {shlex.quote(ALTERNATES)}; true"
     job = f"{{ {{ {{ {guest}; }} | cat > 1; }} 2>&1 | cat > 2; }} 3>&1 | cat > 3; sort -cn 1 && sort -cn 2 && sort -cn 3"
     lab.run("n1", f"{SETUP}{job} && sort -mn 1 2 3 | cmp - <(seq 0 19999)", 1000, check=True)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("opens", ["echo more > $pipe", "exec 5> $pipe", "exec 5< $pipe"])
+def test_a_writer_that_opens_the_pipe_after_the_move_causes_a_warning(lab: Any, opens: str) -> None:
+    guest = "echo $BASHPID > pid; exec mosrun -N n2 sh -c 'echo first; until test -e go; do sleep 0.05; done'"
+    job = f"{{ {guest}; }} | {{ read; : > a; cat; }} & await a; pid=$(< pid); pipe=/proc/$pid/fd/1; {opens}; touch go"
+    said = lab.run("n1", f"{SETUP}{job}; while test -e /proc/$pid; do sleep 0.05; done; exec 5>&-; wait", 1000, check=True)
+    assert ("has opened that pipe after the move" in said.stderr) == (">" in opens)

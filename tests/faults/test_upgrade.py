@@ -106,6 +106,7 @@ def test_a_job_is_told_that_an_old_host_kills_its_survivors(old):
     done = old.run(HOME, ["mosrun", "-q", "-N", "n2", "sh", "-c", "sleep 1000 & exit 7"], 1000)
     assert done.returncode == 7
     assert "n2 runs an older version, which kills the processes that outlive the first one" in done.stderr
+    assert "may be interleaved" in old.run(HOME, "mosrun -q -N n2 true; true", 1000).stderr
 
 
 def test_an_old_agent_still_replicates_to_its_guard(old, expected):

@@ -20,7 +20,9 @@ from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_output import HomeOutput
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
+from mig.channels.late_writers import LateWriters
 from mig.channels.mirror import HomeMirror
+from mig.channels.records import interleaved
 from mig.channels.sockets import SocketEnd
 from mig.errors import MoveFailed
 from mig.inspect.outer_terminals import CONTROLLING
@@ -42,6 +44,7 @@ class Externals:
     * ``on_foreground(bool)``: the deputy's process group has gained or lost the terminal.
     * ``on_differs(external, at, text)``: after a :meth:`rewind` the guest's output differs from what was delivered before, from ``at``
       bytes after the checkpoint mark on. Called at most once for each external and rewind.
+    * ``warn(text)``: the user needs a warning.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class Externals:
         on_foreground: Callable[[bool], None],
         on_differs: Callable[[int, int, str], None] = lambda external, at, text: None,
         on_refused: Callable[[str], object] = log.warning,
+        warn: Callable[[str], object] = log.warning,
     ) -> None:
         self.pid, self._on_closed, self._on_foreground, self._on_differs = pid, on_closed, on_foreground, on_differs
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
@@ -65,6 +69,10 @@ class Externals:
         self.semaphores = HomeSemaphores(self)
         self.unaware: dict[int, bool] = {}
         """See :attr:`mig.messages.home.Exit.unaware`."""
+        self.aware: list[int] = []
+        """See :attr:`mig.messages.home.Exit.aware`."""
+        self._warn = warn
+        self._late_writers = LateWriters(lambda pid: warn(interleaved(f"process {pid} has opened that pipe after the move")))
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -150,9 +158,17 @@ class Externals:
 
     def share_outputs(self) -> None:
         """Prepare the output pipes for another writer, a part."""
-        for end in self._ends.values():
-            if isinstance(end, HomeOutput):
-                end.share()
+        self._late_writers.close()
+        for end in self._outputs().values():
+            end.share()
+
+    def warn_of_other_writers(self, proxied: Collection[int], why: str) -> None:
+        """Warn that the guest's output is not kept in order, if one of these pipes has other writers."""
+        if any(i in proxied and end.is_shared and not end.closed for i, end in self._outputs().items()):
+            self._warn(interleaved(why))
+
+    def _outputs(self) -> dict[int, HomeOutput]:
+        return {i: end for i, end in self._ends.items() if isinstance(end, HomeOutput)}
 
     def mirrors(self) -> dict[int, HomeMirror]:
         """Return the mirrored input pipes by external id."""
@@ -187,13 +203,16 @@ class Externals:
             end.detach()
             if sock is not None:
                 sock.close()
+        self._late_writers.watch([end.fd for i, end in self._outputs().items() if i in proxied and end.fd >= 0 and not end.is_shared])
 
     async def hold(self) -> None:
         """Stop forwarding input, and wait until the keeper has all input that was sent."""
+        self._late_writers.pause()
         await asyncio.gather(*(end.hold() for end in list(self._ends.values())))
 
     def resume(self) -> None:
         """Forward input to the same cell again."""
+        self._late_writers.resume()
         for end in list(self._ends.values()):
             end.resume()
 
@@ -259,6 +278,7 @@ class Externals:
     async def finished(self) -> None:
         """Wait until all output of the guest, which has exited, is written to the descriptors at home."""
         await asyncio.gather(*(end.finished() for end in list(self._ends.values())))
+        self._late_writers.check()
 
     async def received(self) -> None:
         """Wait like :meth:`finished`, but not for pipes that are full. The keeper has delivered their data before it reported the exit."""
@@ -269,7 +289,7 @@ class Externals:
 
         Call ``warn`` instead if it would have survived that signal. Valid after :meth:`finished`.
         """
-        missed = [dies for i, dies in self.unaware.items() if isinstance(end := self._ends.get(i), HomeOutput) and end.has_overrun]
+        missed = [self.unaware.get(i, False) for i, end in self._outputs().items() if end.has_overrun and i not in self.aware]
         if missed and not any(missed):
             what = "the reader of its pipe has exited without the rest of its output; at home a write would have failed (EPIPE)"
             warn(f"{what}; if that output was needed, check the reader and run it again")
@@ -292,6 +312,7 @@ class Externals:
 
     def close(self) -> None:
         """Close everything; idempotent."""
+        self._late_writers.close()
         for end in list(self._ends.values()):
             end.close()
         for fd in self._files.values():

@@ -26,6 +26,7 @@ from functools import partial
 from mig import timeouts
 from mig.channels.cell_pipe import CellOutput
 from mig.channels.frames import Kind
+from mig.channels.records import interleaved
 from mig.tasks import Tasks
 from mig.trust import links
 
@@ -37,11 +38,6 @@ _MAX_HELD = 8
 """The most segments of one pipe that wait. Each takes a round trip, which a guest that alternates between two pipes would outrun."""
 _HEARTBEAT_S = 0.5
 _NO_TICKET, _BRIEF = bytes(8), 1 << 63
-
-
-def interleaved(why: str) -> str:
-    """Return the warning that the order of output is in doubt."""
-    return f"its output may be interleaved with that of others in the same pipe, because {why}; check that output"
 
 
 class _Pipe:

@@ -18,12 +18,13 @@ from functools import partial
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
-from mig.cell.resources.output_order import OutputOrder, interleaved
+from mig.cell.resources.output_order import OutputOrder
 from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
 from mig.channels.mirror import CellMirror
+from mig.channels.records import interleaved
 from mig.kernel import libc, procfs
 from mig.model import External, twin_key
 from mig.tasks import all_of
@@ -153,8 +154,9 @@ class Proxies:
                 end = self._ours.pop(e.id)
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = cell_pipe(
-                    end, sock, e.dir, prefix=prefix, shared=e.shared, pids=guest.pids, ends=guest.ends, on_lost=_lost
-                )
+                    end, sock, e.dir, prefix=prefix, shared=e.shared, pids=guest.pids, ends=guest.ends, on_lost=_lost,
+                    cgroup=str(guest.cell.guest_cgroup.path),
+                )  # fmt: skip
             elif e.kind == "socket":
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = self._socket(e.id, socket.socket(fileno=self._ours.pop(e.id)), sock, prefix, guest)
@@ -268,8 +270,11 @@ class Proxies:
 
     def unaware(self) -> dict[int, bool]:
         """Return :attr:`mig.messages.home.Exit.unaware` for the guest, which has exited."""
-        outputs = {i: p for i, p in self._live.items() if isinstance(p, CellOutput)}
-        return {i: bool(p.dies_of_sigpipe) for i, p in outputs.items() if p.dies_of_sigpipe or not p.may_know_broken}
+        return {i: bool(p.dies_of_sigpipe) for i, p in self._live.items() if isinstance(p, CellOutput) and not p.has_failed_write}
+
+    def aware(self) -> list[int]:
+        """Return :attr:`mig.messages.home.Exit.aware` for the guest, which has exited."""
+        return [i for i, p in self._live.items() if isinstance(p, CellOutput) and p.has_failed_write]
 
     def report_closes(self) -> None:
         """Report the pipes that were closed while the guest's root exited."""

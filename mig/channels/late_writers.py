@@ -1,0 +1,74 @@
+"""Detect that a process at home opens a guest's output pipe for writing through /proc, after the guest has left as its only writer.
+
+Keeping the writes of every pipe atomic and ordered for that case would cost the relays 30 to 50% more CPU time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import stat
+from collections.abc import Callable, Collection
+
+from mig.kernel import inotify
+from mig.kernel.fanotify import OpenWatcher
+
+log = logging.getLogger(__name__)
+
+
+class LateWriters:
+    """Calls ``on_found(pid)`` for the first such process."""
+
+    def __init__(self, on_found: Callable[[int], object]) -> None:
+        self._on_found = on_found
+        self._watcher: OpenWatcher | None = None
+        self._targets: set[str] = set()
+        self._openers: set[int] = set()
+
+    def watch(self, fds: Collection[int]) -> None:
+        """Watch exactly these pipes, and resume. A change of the set discards the events since :meth:`pause`."""
+        if (targets := {os.readlink(f"/proc/self/fd/{fd}") for fd in fds}) != self._targets:
+            self.close()
+            self._targets = targets
+            try:
+                self._watcher = OpenWatcher(f"/proc/self/fd/{fd}" for fd in fds) if fds else None
+            except OSError as e:  # before Linux 6.8, or at fs.fanotify.max_user_groups
+                log.info("other writers of the guest's pipes are not detected from now on: %s", e)
+        self.resume()
+
+    def pause(self) -> None:
+        """Leave the events queued, because the guest may be coming home, where it opens the pipes itself."""
+        if self._watcher is not None:
+            asyncio.get_running_loop().remove_reader(self._watcher.fd)
+
+    def resume(self) -> None:
+        """Undo :meth:`pause`."""
+        if self._watcher is not None:
+            asyncio.get_running_loop().add_reader(self._watcher.fd, self.check)
+
+    def check(self) -> None:
+        """Handle the queued events. Only that of a close tells whether the pipe was open for writing."""
+        for pid, mask in self._watcher.read() if self._watcher is not None else ():
+            if mask & inotify.IN_OPEN and pid != os.getpid():
+                self._openers.add(pid)
+            if pid in self._openers and (mask & inotify.IN_CLOSE_WRITE or self._writes(pid)):
+                self.close()
+                self._on_found(pid)
+                return
+
+    def _writes(self, pid: int) -> bool:
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as links:  # it has exited, so a close follows
+            for link in links:
+                with contextlib.suppress(OSError):
+                    if os.readlink(link) in self._targets and os.lstat(link).st_mode & stat.S_IWUSR:
+                        return True
+        return False
+
+    def close(self) -> None:
+        """Stop watching; idempotent."""
+        self.pause()
+        if self._watcher is not None:
+            self._watcher.close()
+        self._watcher, self._targets, self._openers = None, set(), set()
