@@ -19,7 +19,7 @@ enum { PIPES, DIRTY, POLLED };
 enum { SILENT_MS = 10000 }; /* the keeper itself may be waiting for an inode that a held request has locked */
 enum { NODES = 4096 };
 enum { TOKEN = 4096 }; /* a write of this size is data */
-enum { LOG_MS = 5, LOG_BURST = 200 }; /* a file is a log while more writes than these, one in each such interval, would be held */
+enum { LOG_MS = 20, LOG_BURST = 100 }; /* a file is a log while more writes than these, one in each such interval, would be held */
 enum { NO_SIGNAL, UNLIKELY_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
 #define BRIEF (1ULL << 63)
 
@@ -37,7 +37,8 @@ static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}};
 static struct held *first;
 static uint64_t wanted, asked, answered;
 static uint64_t strict; /* the last ticket that is not BRIEF */
-static long heard_at;
+static long heard_at, asked_at;
+static long waited_ms; /* for all tickets so far */
 static unsigned char was_locked[NODES]; /* by node; a collision only holds a close in vain */
 static long log_until[NODES];            /* likewise; the token bucket of is_log */
 
@@ -45,7 +46,7 @@ static void ask(void)
 {
 	if (asked != answered || wanted <= asked)
 		return;
-	asked++, heard_at = now_ms();
+	asked++, heard_at = asked_at = now_ms();
 	uint64_t ticket = asked | (asked == strict ? 0 : BRIEF);
 	send(keeper, &ticket, sizeof ticket, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
 }
@@ -77,15 +78,16 @@ void output_order_receive(void)
 	if (n != sizeof ticket) {
 		disconnect();
 	} else if ((ticket & ~BRIEF) == asked) {
-		answered = asked;
+		answered = asked, waited_ms += heard_at - asked_at;
 		ask();
 	}
 }
 
-/* Count a write that follows new output, and return whether there are too many of them to give each a round trip. */
+/* Count a write that follows new output, and return whether there are too many of them to give each a round trip. The time of
+ * those round trips does not count, or a slow network would keep every log below the limit. */
 static int is_log(uint64_t node)
 {
-	long now = now_ms(), *until = &log_until[node % NODES];
+	long now = now_ms() - waited_ms, *until = &log_until[node % NODES];
 	if (*until > now + LOG_BURST * LOG_MS)
 		return 1;
 	*until = (*until > now ? *until : now) + LOG_MS;
