@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from mig.cell.namespaces.spec import CellSpec
 from mig.criu.file_offsets import Mark
 from mig.criu.validate import foreign
-from mig.homefs.ioctls import TO_BE_BOUND
+from mig.homefs.ioctls import TO_BE_BOUND, only_appends
 from mig.inspect import rights
 from mig.messages.start import OpenFile, Start
 from mig.model import ProcessFacts
@@ -69,6 +69,6 @@ def _counted(items: Iterable[int | bytes]) -> list[int | bytes]:
 
 
 def _descriptor(f: OpenFile, ends: dict[int, int]) -> Iterator[int | bytes]:
-    flags = f.flags & _FLAGS | (TO_BE_BOUND if f.shared >= 0 and not f.flags & os.O_APPEND else 0)
+    flags = f.flags & _FLAGS | (TO_BE_BOUND if f.shared >= 0 and not only_appends(f.flags) else 0)
     source = (_PATH, os.fsencode(f.path)) if f.path else (_GIVEN, ends[f.external]) if f.external in ends else (_COPY, f.copy_of)
     yield from (f.fd, *source, flags, f.position)
