@@ -33,7 +33,7 @@ from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
 from mig.agent.resources.services import Services
-from mig.agent.signals import SignalForwarder, is_for_group
+from mig.agent.signals import SignalForwarder, to_message
 from mig.agent.split.parts import Parts
 from mig.agent.split.relatives import Relatives
 from mig.agent.stall_reason import Cause
@@ -77,7 +77,7 @@ class Agent:
             lambda *what: self.supervisor.on_output_differs(*what), self._on_connection_failed,
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
-        self.signals = SignalForwarder(g, self.keepers, self.deputy, self.externals)
+        self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
         self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(
             g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed,
@@ -317,6 +317,7 @@ class Agent:
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
+        k.delivers_origins = bool(m.origins)
         self.moves.on_arrival(k.epoch, m.proxied)
         self.children.on_running(k.epoch)
         self.resources.names.update(k.epoch, [])
@@ -342,10 +343,8 @@ class Agent:
     def _on_deputy_signal(self, s: link.Signal) -> None:
         self.exit_report.interrupt(s.sig)
         if not self.signals.notify_terminal(s) and not self.supervisor.detect_shutdown(s.sig):
-            self.checkpoints.log_signal(s.sig, group=is_for_group(s))
+            self.checkpoints.log_signal(to_message(s))
             self.signals.forward(s)
-            if s.code == link.SI_QUEUE and s.value:
-                self.children.report_and_warn(link.LOST_VALUE.format(s.sig))
 
     def _on_deputy_death(self) -> None:
         self.exit_report.interrupt(signal.SIGKILL)

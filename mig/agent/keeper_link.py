@@ -30,6 +30,8 @@ class KeeperLink:
         self._looked: asyncio.Future[wire.Map] | None = None
         self._received_at = time.monotonic()
         self._clock_ahead: int | None = None
+        self.delivers_origins = False
+        """See :attr:`mig.messages.home.Running.origins`."""
         self.clock_offset = 0
         """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
 

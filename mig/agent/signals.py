@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
-from mig.agent.keepers import Keepers
 from mig.agent.resources.externals import Externals
 from mig.deputy import link
 from mig.messages import home
@@ -23,11 +22,16 @@ def is_for_group(s: link.Signal) -> bool:
     return (s.code == link.SI_KERNEL and s.sig in GROUP_SIGNALS) or s.sig == signal.SIGCONT
 
 
+def to_message(s: link.Signal, sender: int = 0) -> home.Signal:
+    """Return the message that forwards a signal. ``sender``: see :attr:`mig.messages.home.Signal.sender`."""
+    return home.Signal(sig=s.sig, group=is_for_group(s), sender=sender, origin=s.origin)
+
+
 class SignalForwarder:
     """Sends signals to the guest's keeper, and queues them while the guest is being moved, stored or restarted."""
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, externals: Externals) -> None:
-        self._guest, self._keepers, self._deputy, self._externals = guest, keepers, deputy, externals
+    def __init__(self, guest: HomeGuest, send: Callable[[home.Signal], None], deputy: DeputyHandle, externals: Externals) -> None:
+        self._guest, self._send, self._deputy, self._externals = guest, send, deputy, externals
         self._queued: list[home.Signal] = []
 
     def notify_terminal(self, s: link.Signal) -> bool:
@@ -42,18 +46,18 @@ class SignalForwarder:
 
     def forward(self, s: link.Signal) -> None:
         if self._guest.life.can_signal:
-            self._keepers.send(home.Signal(sig=s.sig, group=is_for_group(s), sender=s.pid))
+            self._send(to_message(s, s.pid))
         else:
-            self._queued.append(home.Signal(sig=s.sig, group=is_for_group(s)))
+            self._queued.append(to_message(s))
 
-    def replay(self, signals: Iterable[tuple[int, bool]]) -> None:
-        """Replace the queue with the signals, as (number, is for the group), that a restarted guest must get again."""
-        self._queued = [home.Signal(sig=sig, group=group) for sig, group in signals]
+    def replay(self, signals: Iterable[home.Signal]) -> None:
+        """Replace the queue with the signals that a restarted guest must get again."""
+        self._queued = list(signals)
 
     def flush(self) -> None:
         """Send the queued signals."""
         for m in self._queued:
-            self._keepers.send(m)
+            self._send(m)
         self._queued.clear()
 
     async def stop_deputy(self, sig: int) -> None:
@@ -68,4 +72,4 @@ class SignalForwarder:
         while True:
             await asyncio.sleep(0.25)
             if self._guest.life.word == "running" and self._deputy.is_stopped():
-                self._keepers.send(home.Signal(sig=int(signal.SIGSTOP)))
+                self._send(home.Signal(sig=int(signal.SIGSTOP)))

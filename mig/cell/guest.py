@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
+import signal
 
 from mig.cell.namespaces.cell import Cell
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.page_out import page_out
+from mig.messages.children import Origin
 
 
 class Guest:
@@ -24,6 +27,7 @@ class Guest:
         """The cgroup of a subtree that is being split off."""
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
+        self.warnings: list[str] = []
 
     def lose_root(self) -> None:
         self.has_root = False
@@ -60,17 +64,35 @@ class Guest:
         except ProcessLookupError:
             return True
 
-    def signal(self, sig: int, *, group: bool) -> None:
+    def signal(self, sig: int, origin: Origin | None, *, group: bool) -> None:
         """Send a signal to the root process or, with ``group``, to its whole process group, as a terminal does."""
         with contextlib.suppress(ProcessLookupError):
             if not group:
-                self.cell.signal(sig)
+                self.cell.signal(0)  # after the root's exit, its PID may be another's
+                self.kill(self.pid, sig, origin)
                 return
             own = procfs.stat(self.pid).pgid
             for p in self.pids():
                 with contextlib.suppress(ProcessLookupError):
                     if procfs.stat(p).pgid == own:
-                        os.kill(p, sig)
+                        self.kill(p, sig, origin)
+
+    def kill(self, pid: int, sig: int, origin: Origin | None) -> None:
+        """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
+        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and not _is_reverse_deputy(pid):
+            uid = self.cell.spec.facts.uid
+            if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
+                origin = dataclasses.replace(origin, uid=uid)
+            try:
+                self.cell.senders.send(self.cell.init_pid, pid, sig, origin)
+            except ProcessLookupError:
+                raise
+            except OSError as e:
+                why = f"signal {sig} has reached it without its sender and value, or not at all ({e.strerror})"
+                self.warnings.append(f"{why}; if it needs them, run it without moves or checkpoints")
+            else:
+                return
+        os.kill(pid, sig)
 
     def page_out(self) -> None:
         """Swap the guest's memory out, as far as swap space allows, to free it for the host. Blocking."""
@@ -91,3 +113,11 @@ class Guest:
             with contextlib.suppress(ProcessLookupError):
                 rss += procfs.status(p).rss
         return rss
+
+
+def _is_reverse_deputy(pid: int) -> bool:
+    """Return whether the process would pass a signal with a sender on to a part, which has had it from its own deputy."""
+    try:
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") == "deputy-reverse"
+    except FileNotFoundError:  # its main thread has exited
+        return False

@@ -91,13 +91,13 @@ class Keeper(RunningKeeper):
         match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
-            case home.Signal(sig=sig, group=group, sender=sender):
-                self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, group=group))
+            case home.Signal(sig=sig, group=group, sender=sender, origin=origin):
+                self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
             case home.Successor() as successor:
                 self._take_successor(successor)
-            case children.ChildSignal(pid=pid, sig=sig, sender=sender):
+            case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin):
                 if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
-                    self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender))
+                    self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
             case children.Pids() as pid_range:

@@ -26,6 +26,7 @@ from mig.errors import MoveFailed
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks
 from mig.messages import home
+from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
@@ -75,8 +76,9 @@ class RunningKeeper(DestinationKeeper):
         proxied = sorted(self.proxies.proxied)
         await self._ping()
         runs = home.Running(
-            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
-        )
+            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
+            no_network=self._no_network or None,
+        )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
             await self.tell_agent(notice)
@@ -210,13 +212,13 @@ class RunningKeeper(DestinationKeeper):
             self.watchers.rename(self.socket_path(m.pid))
             self._tasks.spawn(self.watchers.changed())
 
-    def _signal(self, sig: int, sender: int, *, group: bool) -> None:
+    def _signal(self, sig: int, sender: int, origin: Origin | None, *, group: bool) -> None:
         if sig in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
             self.network.interrupt_drain()
         if self._survivors is None:
-            self.children.signal_root(self.guest, sig, sender, group=group)
+            self.children.signal_root(self.guest, sig, sender, origin, group=group)
         else:
-            self._survivors.signal(sig, sender, group=group, may_wait=self._moving is None)
+            self._survivors.signal(sig, sender, origin, group=group, may_wait=self._moving is None)
 
     def _prepare_dump(self, order: home.Move | home.Save) -> None:
         """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
@@ -247,7 +249,7 @@ class RunningKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies.order):
+        for source in (self.positions, self.proxies.order, self.guest):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

@@ -20,6 +20,7 @@ from mig.cell.resources.proxies import Proxies
 from mig.deputy.duplicates import WINDOW_S, DuplicateFilter
 from mig.kernel import procfs
 from mig.messages import home
+from mig.messages.children import Origin
 
 _GRACE_S = 0.05
 """Seconds in which processes that die together with the root, of one Ctrl-C for example, may exit without counting as survivors."""
@@ -48,7 +49,7 @@ class Survivors:
         self._for_group: dict[tuple[int, int], float] = {}
         """When the deputy of a member of the root's group last reported a signal, by signal and sender."""
         self._duplicates = DuplicateFilter()
-        self._held: list[tuple[int, int]] = []
+        self._held: list[tuple[int, int, Origin | None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     async def follow(self, report: Callable[[home.Survivors], Awaitable[None]]) -> None:
@@ -112,7 +113,7 @@ class Survivors:
             self._for_group = {key: at for key, at in self._for_group.items() if now - at < WINDOW_S} | {(sig, sender): now}
         return self._duplicates.is_new((pid, sig, sender), now, is_direct=True)
 
-    def signal(self, sig: int, sender: int, *, group: bool, may_wait: bool) -> None:
+    def signal(self, sig: int, sender: int, origin: Origin | None, *, group: bool, may_wait: bool) -> None:
         """Deliver a signal that the successor has received: a terminal's to the root's group, any other to the top of each tree.
 
         With ``may_wait`` it is held back briefly, because the reports of other deputies show whether it was meant for the root's group.
@@ -122,9 +123,9 @@ class Survivors:
         if group and sig != signal.SIGCONT:
             for pid in self._in_root_group():
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, sig)
+                    self._guest.kill(pid, sig, origin)
             return
-        self._held.append((sig, sender))
+        self._held.append((sig, sender, origin))
         if not may_wait:
             self.flush()
         elif len(self._held) == 1:
@@ -135,7 +136,7 @@ class Survivors:
         if self._timer is not None:
             self._timer.cancel()
         held, self._held, now = self._held, [], time.monotonic()
-        for sig, sender in held:
+        for sig, sender, origin in held:
             is_for_group = now - self._for_group.get((sig, sender), -math.inf) < _HOLD_S * timeouts.factor() + WINDOW_S
             eligible = self._in_root_group() if is_for_group else self._guest.pids()
             for pid in {self._guest.pid, *self._guest.orphans()}.intersection(eligible):
@@ -143,7 +144,7 @@ class Survivors:
                     status = procfs.status(pid)
                     is_allowed = self._uid in (0, status.uids[0], status.uids[2])
                     if is_allowed and self._duplicates.is_new((status.nspid[-1], sig, sender), now, is_direct=False):
-                        os.kill(pid, sig)
+                        self._guest.kill(pid, sig, origin)
 
     def _in_root_group(self) -> list[int]:
         members = []

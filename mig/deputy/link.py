@@ -10,11 +10,14 @@ import socket
 import struct
 from dataclasses import dataclass
 
+from mig.messages.children import Origin
+
 SI_USER = 0
 SI_KERNEL = 0x80
 SI_QUEUE = -1
 SI_TKILL = -6
-LOST_VALUE = "signal {} has reached it without its value (sigqueue); if it needs that, run it without moves or checkpoints"
+RELAYED_KILL = 0x4D4947
+"""The si_errno with which an agent marks SI_QUEUE as standing for kill(2) by a part, because it cannot forge SI_USER."""
 
 HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes
@@ -59,6 +62,15 @@ class Signal:
     pid: int
     uid: int
     value: int
+    error: int = 0
+    """si_errno."""
+
+    @property
+    def origin(self) -> Origin | None:
+        """The sender, unless it is the kernel or outside the deputy's PID namespace."""
+        if self.code not in (SI_USER, SI_QUEUE, SI_TKILL) or not 0 <= self.pid < 1 << 31 or not (self.pid or self.code == SI_QUEUE):
+            return None
+        return Origin(pid=self.pid, uid=self.uid, value=self.value if self.code == SI_QUEUE else None)
 
 
 @dataclass(frozen=True)
@@ -152,7 +164,7 @@ def unpack(packet: bytes) -> Hello | Signal | Reached | Forked:
         return Reached(a, b)
     if op == b"S" and len(packet) >= HEAD.size + SIGINFO.size:
         info = SIGINFO.unpack_from(packet, HEAD.size)
-        return Signal(sig=a, code=b, pid=info[3], uid=info[4], value=info[12])
+        return Signal(sig=a, code=b, pid=info[3], uid=info[4], value=info[12], error=info[1])
     raise ValueError(f"unknown packet {op!r} of {len(packet)} bytes")
 
 

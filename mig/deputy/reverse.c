@@ -8,9 +8,9 @@
  * the group reaches, and which shares its link.
  *
  * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   PIPES=<number>,<fd>,<mode>,...
- * packets:     from us  H hello   S a signal (a = number, b = 1 if a process of the guest has sent it)
+ * packets:     from us  H hello   S a signal (a = number, b = 1 if a process of the guest has sent it, data = struct sender)
  *                       D data read from pipe a (none: EOF)   A all data was written to pipe a   B pipe a has no reader
- *              monitor  G signal a was sent to the group   K the reverse deputy was killed, but not its group
+ *              monitor  G signal a was sent to the group (data as for S)   K the reverse deputy was killed, but not its group
  *              to us    W write the data to pipe a   R read from pipe a once   C close pipe a
  *                       Z stop by signal a, unless we have had other than b SIGCONTs
  *                       X end as wait status a says; if b, a child goes on with the pipes
@@ -30,8 +30,9 @@ enum { PIPES = 32, CHUNK = 65536, HEAD = 16 };
 enum mode { UNUSED, READS, WRITES };
 
 struct pollfd { int fd; short events, revents; };
-struct packet { unsigned char op, pad[3]; int a; L b; char data[CHUNK]; };
-struct siginfo { int signo, err, code, pid, rest[28]; }; /* struct signalfd_siginfo */
+struct sender { int code, pid, uid, pad; L value; };
+struct packet { unsigned char op, pad[3]; int a; L b; union { char data[CHUNK]; struct sender sender; }; };
+struct siginfo { int signo, err, code, pid, uid, unused[7]; L value, rest[9]; }; /* struct signalfd_siginfo */
 struct pipe { enum mode mode; L done, size; char data[CHUNK]; };
 
 static const U ALL = ~0UL;
@@ -45,6 +46,12 @@ static void report(int op, int a, L b, L size)
 	packet.op = op, packet.a = a, packet.b = b;
 	while (sc6(SENDTO, link->fd, (L)&packet, HEAD + size, MSG_NOSIGNAL, 0, 0) == -EINTR)
 		;
+}
+
+static void report_signal(int op, int sig, L b, struct sender sender)
+{
+	packet.sender = sender;
+	report(op, sig, b, sizeof sender);
 }
 
 /* Take a signal's default action. */
@@ -182,7 +189,8 @@ static void serve_signal(void)
 	if (si.signo == SIGCHLD && si.code > 0)
 		reap();
 	else /* the keeper has no pid here, and what it or the terminal sends reaches the child through its deputy at home */
-		report('S', si.signo, si.code <= 0 && si.pid && si.pid != sc(GETPID, 0, 0, 0, 0), 0);
+		report_signal('S', si.signo, si.code <= 0 && si.pid && si.pid != sc(GETPID, 0, 0, 0, 0),
+			      (struct sender){ si.code, si.pid, si.uid, 0, si.value });
 }
 
 static U number(char **p, int base)
@@ -226,7 +234,7 @@ static void close_others(void)
 
 static void monitor_group(void)
 {
-	static struct { int signo, err, code, pad, pid, rest[27]; } si; /* siginfo_t */
+	static struct { int signo, err, code, pad, pid, uid; L value, rest[12]; } si; /* siginfo_t */
 	L now[2] = { 0, 0 };
 
 	for (int i = 0; i < PIPES; i++)
@@ -242,7 +250,7 @@ static void monitor_group(void)
 		if (sig == -EAGAIN || (sig == SIGRTMAX && si.pid == pid))
 			sc(EXIT_GROUP, 0, 0, 0, 0);
 		if (sig > 0 && si.code <= 0 && si.pid && si.pid != pid)
-			report('G', sig, 0, 0);
+			report_signal('G', sig, 0, (struct sender){ si.code, si.pid, si.uid, 0, si.value });
 	}
 }
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import os
 from pathlib import Path
 
 from mig.kernel import procfs
+from mig.kernel.libc import oserror
 from mig.model import ProcessId
+
+_NR_PIDFD_SEND_SIGNAL = 424
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @functools.cache
@@ -37,3 +42,9 @@ def open_process(who: ProcessId) -> int:
         os.close(fd)
         raise ProcessLookupError(3, f"process {who.pid} is not the one that was meant")
     return fd
+
+
+def send_info(fd: int, sig: int, info: bytes) -> None:
+    """pidfd_send_signal(2) with a ``siginfo_t``, which Python's lacks. Raises ``OSError``."""
+    if _libc.syscall(_NR_PIDFD_SEND_SIGNAL, fd, int(sig), info, 0) < 0:
+        oserror("pidfd_send_signal")

@@ -163,6 +163,14 @@ def inner(pid: int, tid: int | None = None) -> int:
     return int(text[at : text.index(b"\n", at)].split()[-1])
 
 
+def outer_uid(pid: int, uid: int) -> int:
+    """Return our number for the user ID ``uid`` of the process's user namespace. The ID of an unmapped user is returned as it is."""
+    if (mapping := _read(pid, "uid_map")) == _read(os.getpid(), "uid_map"):  # our own namespace shows the IDs of its parent
+        return uid
+    ranges = ([int(word) for word in line.split()] for line in mapping.splitlines())
+    return next((outer + uid - first for first, outer, count in ranges if first <= uid < first + count), uid)
+
+
 def comm(pid: int) -> str:
     """Return the name of the process's main thread, at most 15 bytes."""
     return os.fsdecode(_read(pid, "comm")[:-1])

@@ -195,6 +195,10 @@ class Signalled(Message, op="signalled", by="the cell"):
 
     pid: int
     sig: int
+    sender: int
+    uid: int
+    value: int | None = None
+    """The value of sigqueue(3)."""
 
 
 NEWS = (Init, Terminal, Worker, Pivoted, Opened, Connected, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)

@@ -75,13 +75,24 @@ class Processes(Message, op="processes", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class Origin(Message):
+    """The process that has sent a signal, as its receiver's siginfo shows it."""
+
+    pid: int
+    uid: int
+    value: int | None = None
+    """The value of sigqueue(3), as an unsigned number; missing for kill(2)."""
+
+
+@record(frozen=True, kw_only=True)
 class ChildSignal(Message, op="child signal", by="the agent"):
     """The deputy of process ``pid`` has received a signal."""
 
     pid: int
     sig: int
     sender: int = 0
-    """The sender's PID at home."""
+    """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
+    origin: Origin | None = None
 
 
 @record(frozen=True, kw_only=True)

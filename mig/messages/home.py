@@ -10,6 +10,7 @@ from dataclasses import field
 from typing import Any
 
 from mig.errors import ErrorMap
+from mig.messages.children import Origin
 from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.migration import HomesNetwork, Taken
@@ -85,6 +86,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper takes checkpoints (``save``)."""
     no_network: str | None = None
     """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
+    origins: bool | None = None
+    """Whether the keeper delivers a signal's ``origin``."""
 
 
 @record(frozen=True, kw_only=True)
@@ -616,7 +619,8 @@ class Signal(Message, op="signal", by="the agent"):
     group: bool = False
     """Whether the signal goes to the guest's whole process group."""
     sender: int = 0
-    """The sender's PID at home."""
+    """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
+    origin: Origin | None = None
 
 
 @record(frozen=True, kw_only=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import field
 
+from mig.messages.children import Origin
 from mig.messages.home import Expired, Held
 from mig.messages.message import Message
 from mig.model import ProcessFacts
@@ -108,3 +109,4 @@ class RelativeSignal(Message, op="relative signal", by="the part's keeper"):
     group: int = 0
     skip: list[int] = field(default_factory=list)
     """The members of ``group`` that have a placeholder, and so a message of their own."""
+    origin: Origin | None = None

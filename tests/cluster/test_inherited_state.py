@@ -36,9 +36,3 @@ def test_a_signal_that_misses_its_parent_is_reported(lab: Any, target: str) -> N
 def test_signals_within_the_guest_are_not(lab: Any) -> None:
     said = lab.run("n1", f"{SETUP}(away 'timeout 0.1 sleep 9; kill -WINCH $$; kill -0 $PPID 2>/dev/null; true'); true", 1000, check=True)
     assert (said.stdout, said.stderr) == ("", "")
-
-
-def test_the_lost_value_of_a_signal_is_reported(lab: Any) -> None:
-    guest = 'trap "exit 0" USR1; touch up; while :; do sleep 0.1; done'
-    said = lab.run("n1", f"{SETUP}away '{guest}' & await up; /bin/kill -s USR1 -q 7 $!; wait $!", 1000, check=True)
-    assert "signal 10 has reached it without its value" in said.stderr

@@ -20,7 +20,7 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
-from mig.messages import children
+from mig.messages import children, home
 from mig.messages.children import AskPids, ChildSignal, Covered, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
@@ -261,11 +261,11 @@ class Children:
         theirs, self._queued = [m for m in self._queued if m.pid in tree], [m for m in self._queued if m.pid not in tree]
         return theirs
 
-    def signal_group(self, sig: int) -> None:
+    def signal_group(self, m: home.Signal) -> None:
         """Send a signal to the children in the process group in which the root has left."""
         for p in list(self._deputies.processes.values()):
             if p.pgid == self._guest.facts.pgid:
-                self.forward(ChildSignal(pid=p.pid, sig=sig))
+                self.forward(ChildSignal(pid=p.pid, sig=m.sig, origin=m.origin))
 
     # -- checkpoints -----------------------------------------------------------------------------------------------------------
 
@@ -288,7 +288,7 @@ class Children:
         """Send a signal to the keeper, or queue it while the guest is being moved, stored or restarted."""
         if self._is_shutdown(m.sig):
             return
-        without_sender = ChildSignal(pid=m.pid, sig=m.sig)
+        without_sender = ChildSignal(pid=m.pid, sig=m.sig, origin=m.origin)
         for pids, signals in self._checkpoints.values():
             if m.pid in pids:
                 signals.append(without_sender)
@@ -300,8 +300,15 @@ class Children:
         """Send the queued signals, if they can be delivered now."""
         if self._guest.life.can_signal and self._guest.life.epoch in self._scanning_epochs:
             for m in self._queued:
-                self._keepers.send(m)
+                self.send_signal(m)
             self._queued.clear()
+
+    def send_signal(self, m: home.Signal | ChildSignal) -> None:
+        """Send a signal for any process of the guest to the present keeper, and warn if that will drop its value."""
+        if m.origin is not None and m.origin.value and (k := self._keepers.current) is not None and not k.delivers_origins:
+            where = self._guest.row.where
+            self.report_and_warn(f"signal {m.sig} has reached it without its value (sigqueue): {where} runs an older version; update it")
+        self._keepers.send(m)
 
     def report_and_warn(self, problem: str) -> None:
         """Make a problem that may affect the job's results both an event and a warning at its exit."""

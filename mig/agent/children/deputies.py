@@ -21,7 +21,7 @@ from mig.deputy import link
 from mig.deputy.convert import Deputy
 from mig.deputy.duplicates import DuplicateFilter
 from mig.kernel import procfs
-from mig.messages.children import ChildSignal, Process
+from mig.messages.children import ChildSignal, Origin, Process
 
 log = logging.getLogger(__name__)
 
@@ -42,9 +42,6 @@ class Owner(Protocol):
 
     def report(self, problem: str) -> None:
         """Tell the user of a problem."""
-
-    def report_and_warn(self, problem: str) -> None:
-        """Tell the user of a problem that may affect the job's results."""
 
 
 class _Child:
@@ -355,20 +352,18 @@ class ChildDeputies:
             return
         if s.sig == signal.SIGCONT:
             child.is_stopped = False
-        if s.code == link.SI_QUEUE and s.value:
-            self._owner.report_and_warn(link.LOST_VALUE.format(s.sig))
         # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
         if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
-            self._forward(pid, s.sig, s.pid, is_direct=True)
+            self._forward(pid, s.sig, s.pid, s.origin, is_direct=True)
 
-    def _on_group_signal(self, sig: int, sender: int) -> None:
+    def _on_group_signal(self, sig: int, sender: int, origin: Origin | None) -> None:
         for pid in self.processes.keys() - self.covered():
             if self._is_in_root_group(self.processes[pid]):
-                self._forward(pid, sig, sender, is_direct=False)
+                self._forward(pid, sig, sender, origin, is_direct=False)
 
-    def _forward(self, pid: int, sig: int, sender: int, *, is_direct: bool) -> None:
+    def _forward(self, pid: int, sig: int, sender: int, origin: Origin | None, *, is_direct: bool) -> None:
         if self._monitor.deputy is None or self._duplicates.is_new((pid, sig, sender), time.monotonic(), is_direct=is_direct):
-            self._owner.forward(ChildSignal(pid=pid, sig=sig, sender=sender))
+            self._owner.forward(ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin))
 
     def _on_exit(self, pid: int, deputy: DeputyLink) -> None:
         self._ending.discard(deputy)

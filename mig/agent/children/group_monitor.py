@@ -15,14 +15,15 @@ from mig.agent.children import spawn
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.kernel import procfs
+from mig.messages.children import Origin
 
 log = logging.getLogger(__name__)
 
 
 class GroupMonitor:
-    """The group monitor of one guest. ``on_signal`` gets each signal's number and sender."""
+    """The group monitor of one guest. ``on_signal`` gets each signal's number, sender's PID and origin."""
 
-    def __init__(self, on_signal: Callable[[int, int], None]) -> None:
+    def __init__(self, on_signal: Callable[[int, int, Origin | None], None]) -> None:
         self.deputy: DeputyLink | None = None
         self._on_signal = on_signal
         self._is_stopped = False
@@ -39,7 +40,7 @@ class GroupMonitor:
         if self.deputy is not None and not self._is_stopped and procfs.state(self.deputy.deputy.pid) == "T":
             self.deputy.drain()
             self._is_stopped = True
-            self._on_signal(signal.SIGSTOP, 0)
+            self._on_signal(signal.SIGSTOP, 0, None)
 
     def close(self) -> None:
         """End the monitor; idempotent."""
@@ -52,8 +53,8 @@ class GroupMonitor:
         if s.sig == signal.SIGCONT:
             self._is_stopped = False
         elif s.code != link.SI_KERNEL:  # the root's deputy forwards SIGCONT and a terminal's signals to the whole group
-            self._on_signal(s.sig, s.pid)
+            self._on_signal(s.sig, s.pid, s.origin)
 
     def _killed(self) -> None:
         self.close()
-        self._on_signal(signal.SIGKILL, 0)
+        self._on_signal(signal.SIGKILL, 0, None)

@@ -90,7 +90,7 @@ class Checkpoints:
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
         self._starts: dict[int, int] = {}
-        self._signals: list[tuple[int, int, bool]] = []
+        self._signals: list[tuple[int, home.Signal]] = []
         self._restarted_from = 0
         self._last_mark = 0  # the checkpoint after which the guest's effects are being logged
         self._keeper: StoredKeeper | None = None  # of the guest that is being restarted
@@ -310,10 +310,10 @@ class Checkpoints:
         self._resources.externals.forget(oldest)
         self._signals = [s for s in self._signals if s[0] >= oldest]
 
-    def log_signal(self, sig: int, *, group: bool) -> None:
+    def log_signal(self, m: home.Signal) -> None:
         """Log a signal for the guest, so that it is sent again after a restart."""
         if self._opened:
-            self._signals.append((self._last_mark, sig, group))
+            self._signals.append((self._last_mark, m))
 
     # -- restarting -----------------------------------------------------------------------------------------------------------------
 
@@ -430,9 +430,9 @@ class Checkpoints:
         """The number of the checkpoint from which the guest was last restarted."""
         return self._restarted_from
 
-    def signals_since_restart_point(self) -> list[tuple[int, bool]]:
+    def signals_since_restart_point(self) -> list[home.Signal]:
         """Return the signals, as (number, is for the group), that the guest got after the checkpoint from which it restarts."""
-        return [(sig, group) for n, sig, group in self._signals if n >= self._restarted_from]
+        return [m for n, m in self._signals if n >= self._restarted_from]
 
     async def _find_last_good(self) -> tuple[int, Path, State]:
         number, why = await asyncio.to_thread(self.kept.last_good)

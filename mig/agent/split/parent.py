@@ -62,12 +62,12 @@ class ParentLink:
                         on_report(report)
         return None
 
-    async def listen(self, signal_group: Callable[[int], None]) -> None:
+    async def listen(self, signal_group: Callable[[home.Signal], None]) -> None:
         """After the split, pass on each signal that the parent guest sends to the part's process group, until that guest has ended."""
         assert self._sock is not None
         with contextlib.suppress(OSError, EOFError):
             while True:
-                signal_group(home.Signal.from_map(await wire.arecv(self._sock)).sig)
+                signal_group(home.Signal.from_map(await wire.arecv(self._sock)))
 
     async def tell(self, m: Message) -> None:
         """Send a message, unless the parent guest has ended."""

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from mig import binaries, installation, paths, timeouts, wire
 from mig.agent.children.children import Children
+from mig.agent.deputy_link import checked, signal_deputy
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
@@ -28,7 +29,7 @@ from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
 from mig.kernel import libc
 from mig.messages import file_server, home, split
-from mig.messages.children import ChildSignal, Process
+from mig.messages.children import ChildSignal, Origin, Process
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
 from mig.os_errors import failure
@@ -66,9 +67,9 @@ class _Split:
                     self.news.put_nowait(m)
         self.news.put_nowait(None)
 
-    def signal(self, sig: int) -> None:
+    def signal(self, sig: int, origin: Origin | None = None) -> None:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, sig)
+            signal_deputy(self.pidfd, sig, origin)
 
     def close_lent(self) -> None:
         while self.lent:
@@ -319,10 +320,13 @@ class Parts:
         def wake() -> None:
             self._children.forward(ChildSignal(pid=s.pid, sig=int(signal.SIGCONT)))
 
-        async def signal_group(sig: int) -> None:
-            await s.tell(home.Signal(sig=sig, group=True))
+        def signal_part(sig: int, origin: Origin | None) -> None:
+            s.signal(sig, checked(origin, self._guest.facts.uid))
 
-        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, s.signal, signal_group, wake, s.exclusive)
+        async def signal_group(sig: int, origin: Origin | None) -> None:
+            await s.tell(home.Signal(sig=sig, group=True, origin=checked(origin, self._guest.facts.uid)))
+
+        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive)
         repeating = self._guest.tasks.spawn(self._repeat(s, relay))
         try:
             await relay.run()
@@ -330,7 +334,7 @@ class Parts:
             repeating.cancel()
             if not relay.has_ended and self._guest.life.state in (State.ACTIVE, State.EXITING):
                 if not relay.has_group_survived:
-                    await signal_group(int(signal.SIGKILL))
+                    await signal_group(int(signal.SIGKILL), None)
                 s.signal(signal.SIGKILL)
             del self._relays[s.pid]
             await relay.close()

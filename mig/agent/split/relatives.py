@@ -12,10 +12,12 @@ import os
 import signal
 from collections.abc import Callable, Collection, Iterable
 
+from mig.agent.deputy_link import checked, signal_deputy
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
 from mig.kernel import procfs
 from mig.messages import split
+from mig.messages.children import Origin
 
 MAX_PLACEHOLDERS = 64
 """The number of relatives that a part can signal by PID. A signal to its process group reaches all of them."""
@@ -84,7 +86,7 @@ class Relatives:
             self._scan()
             targets = [pid for pid, stat in self._known.items() if self._group(stat) == m.group and pid not in m.skip]
         for pid in targets:
-            self._kill(pid, m.sig)
+            self._kill(pid, m.sig, checked(m.origin, self._guest.facts.uid))
         for _ in range(_RECEIPT_POLLS):
             if not (targets := [pid for pid in targets if procfs.state(pid) == "R"]):
                 break
@@ -92,14 +94,14 @@ class Relatives:
         if m.sig == signal.SIGSTOP and m.pid in self._known:
             self._stopped.add(m.pid)
 
-    def _kill(self, pid: int, sig: int) -> None:
+    def _kill(self, pid: int, sig: int, origin: Origin | None) -> None:
         """Signal a relative if kill(2) would permit that to the guest's user."""
         with contextlib.suppress(ProcessLookupError):
             fd = os.pidfd_open(pid)
             try:
                 uids = procfs.status(pid).uids
                 if procfs.stat(pid).start == self._known[pid].start and self._guest.facts.uid in (0, uids[0], uids[2]):
-                    signal.pidfd_send_signal(fd, sig)
+                    signal_deputy(fd, sig, origin)
             finally:
                 os.close(fd)
 

@@ -8,14 +8,18 @@ import fcntl
 import os
 import signal
 import socket
+import struct
 import termios
 from collections.abc import Awaitable, Callable, Collection
 
 from mig.channels.records import RunReader
-from mig.deputy.link import HEAD
+from mig.deputy.link import HEAD, SI_QUEUE
+from mig.messages.children import Origin
 from mig.tasks import Tasks
 
 _CHUNK = 65536
+_SENDER = struct.Struct("=iiI4xQ")
+"""``struct sender``."""
 
 
 class Relay:
@@ -26,8 +30,8 @@ class Relay:
     """
 
     def __init__(
-        self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int], None],
-        signal_group: Callable[[int], Awaitable[None]], wake: Callable[[], None], exclusive: Collection[int],
+        self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int, Origin | None], None],
+        signal_group: Callable[[int, Origin | None], Awaitable[None]], wake: Callable[[], None], exclusive: Collection[int],
     ) -> None:  # fmt: skip
         self._link, self._outputs, self._inputs, self._signal_part, self._wake = link, outputs, inputs, signal_part, wake
         self._signal_group, self._exclusive = signal_group, exclusive
@@ -55,10 +59,10 @@ class Relay:
             while len(packet := await loop.sock_recv(self._link, HEAD.size + _CHUNK)) >= HEAD.size:
                 op, a, b = HEAD.unpack_from(packet)
                 if op == b"S":
-                    self._on_signal(a, from_guest=bool(b))
+                    self._on_signal(a, _origin(packet), from_guest=bool(b))
                 elif op == b"G":
                     if 0 < a < signal.NSIG:
-                        await self._signal_group(a)
+                        await self._signal_group(a, _origin(packet))
                 elif op == b"K":
                     self.has_group_survived = True
                 elif op == b"B" and a in self._outputs:
@@ -136,19 +140,19 @@ class Relay:
 
     # -- signals, stops and the exit -------------------------------------------------------------------------------------------
 
-    def _on_signal(self, sig: int, *, from_guest: bool) -> None:
+    def _on_signal(self, sig: int, origin: Origin | None, *, from_guest: bool) -> None:
         if sig == signal.SIGCONT:
             self._continues += 1
             self._is_stopped = False
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
-            self._signal_part(sig)
+            self._signal_part(sig, origin)
 
     def on_scan(self, *, stopped: bool) -> None:
         """Handle the reverse deputy's state in a process scan, which is how a SIGSTOP to it becomes known."""
         is_news, self._was_seen_stopped = stopped != self._was_seen_stopped, stopped
         if is_news and stopped != self._is_stopped and not self.has_ended:
             self._is_stopped = stopped
-            self._signal_part(signal.SIGSTOP if stopped else signal.SIGCONT)
+            self._signal_part(signal.SIGSTOP if stopped else signal.SIGCONT, None)
 
     async def stop(self, sig: int) -> None:
         """Stop the reverse deputy with the signal that has stopped the part."""
@@ -166,6 +170,13 @@ class Relay:
         """Make the reverse deputy exit with this wait status. With ``has_survivors`` a child of it goes on relaying the pipes."""
         self.has_ended = True
         await self._send(b"X", status, has_survivors and bool(self._outputs or self._inputs))
+
+
+def _origin(packet: bytes) -> Origin | None:
+    if len(packet) != HEAD.size + _SENDER.size:  # from an older version
+        return None
+    code, pid, uid, value = _SENDER.unpack_from(packet, HEAD.size)
+    return Origin(pid=pid, uid=uid, value=value if code == SI_QUEUE else None)
 
 
 async def _ready(fd: int, *, writable: bool) -> None:

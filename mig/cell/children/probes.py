@@ -1,4 +1,4 @@
-"""Tell home which PIDs outside its cell a guest has probed with kill(2), or read from a PID file.
+"""Tell home which PIDs outside its cell a guest has probed with kill(2), sigqueue(3) or pidfd_open(2), or read from a PID file.
 
 The guest gets ESRCH for a process at home, and so takes that process's PID file for stale, or stops waiting for it. Home warns the user if
 such a process is alive.
@@ -13,10 +13,12 @@ from pathlib import Path
 
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.resources import local_calls
+from mig.kernel.tracepoints import Recorder
 from mig.messages.children import Probed
 from mig.messages.message import Message
 from mig.model import ProcessFacts
 from mig.pids.ranges import PidRange
+from mig.tasks import all_of
 
 _PAUSE_S = 0.1
 """The least seconds between two checks, for a guest that polls for a child's exit."""
@@ -34,21 +36,27 @@ class PidProbes:
         self._proc, self._children, self._tell = f"/proc/{init}/root/proc", children, tell
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
-        self._calls = local_calls.record_probes(cgroup)
-        self._read_ns = 0
+        self._read_ns = dict.fromkeys(local_calls.record_probes(cgroup), 0)
+        """The time up to which each recorder has been read."""
 
     async def run(self) -> None:
         """Report new probes until cancelled."""
-        while self._calls is not None:
-            await local_calls.wait_for_hit(self._calls, self._read_ns)
+        await all_of(*map(self._follow, self._read_ns))
+
+    async def _follow(self, calls: Recorder) -> None:
+        while True:
+            await local_calls.wait_for_hit(calls, self._read_ns[calls])
             await self.flush()
             await asyncio.sleep(_PAUSE_S)
 
     async def flush(self) -> None:
         """Report the probes since the last time."""
-        samples = list(self._calls.read(self._read_ns)) if self._calls is not None else []
-        self._read_ns = max((sample.time_ns + 1 for sample in samples), default=self._read_ns)
-        await self.report({sample.values[0] for sample in samples})
+        pids: set[int] = set()
+        for calls, since_ns in self._read_ns.items():
+            samples = list(calls.read(since_ns))
+            self._read_ns[calls] = max((sample.time_ns + 1 for sample in samples), default=since_ns)
+            pids.update(sample.values[0] for sample in samples)
+        await self.report(pids)
 
     async def report(self, pids: set[int], *, from_file: bool = False) -> None:
         """Report ``pids``, except those of the guest's own processes, which may have exited."""
@@ -60,5 +68,5 @@ class PidProbes:
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
-        if self._calls is not None:
-            self._calls.close()
+        for calls in self._read_ns:
+            calls.close()

@@ -19,7 +19,7 @@ from mig.cell.children.signals import GroupSignals, Receiver
 from mig.cell.guest import Guest
 from mig.errors import CannotMove
 from mig.kernel import procfs
-from mig.messages.children import AskPids, Cursor, Pids, Process, Processes
+from mig.messages.children import AskPids, Cursor, Origin, Pids, Process, Processes
 from mig.messages.message import Message
 from mig.model import ProcessFacts
 from mig.pids import registry
@@ -196,23 +196,23 @@ class ProcessReporter:
 
     # -- signals ---------------------------------------------------------------------------------------------------------------
 
-    def signal_root(self, guest: Guest, sig: int, sender: int, *, group: bool) -> None:
+    def signal_root(self, guest: Guest, sig: int, sender: int, origin: Origin | None, *, group: bool) -> None:
         """Deliver a signal that the root's deputy has received."""
         if self._running is None or (group and sig != signal.SIGCONT):
-            guest.signal(sig, group=group)
+            guest.signal(sig, origin, group=group)
         elif group:  # the deputies of the others report their own SIGCONT, if it was meant for them
             with contextlib.suppress(ProcessLookupError):
-                self._kill(self._members(os.getpgid(guest.pid)).keys() - self.covered, sig)
+                self._kill(self._members(os.getpgid(guest.pid)).keys() - self.covered, sig, origin)
         else:
-            self._deliver(self._facts.pid, guest.pid, sig, sender, lambda: guest.signal(sig, group=False))
+            self._deliver(self._facts.pid, guest.pid, sig, sender, origin, lambda: guest.signal(sig, origin, group=False))
 
-    def signal_child(self, pid: int, sig: int, sender: int) -> None:
+    def signal_child(self, pid: int, sig: int, sender: int, origin: Origin | None) -> None:
         """Deliver a signal that the deputy of process ``pid`` has received."""
-        self._deliver(pid, self.find(pid), sig, sender, lambda: self._kill({pid}, sig))
+        self._deliver(pid, self.find(pid), sig, sender, origin, lambda: self._kill({pid}, sig, origin))
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
 
-    def _deliver(self, pid: int, here: int | None, sig: int, sender: int, send: Callable[[], None]) -> None:
+    def _deliver(self, pid: int, here: int | None, sig: int, sender: int, origin: Origin | None, send: Callable[[], None]) -> None:
         """Call ``send`` for process ``pid``, and signal the rest of its group if this report shows that the signal was for all of it."""
         signals, now = self._group_signals, time.monotonic()
         key = signals.key_awaiting(pid, sig, sender)
@@ -232,7 +232,7 @@ class ProcessReporter:
             for other in sorted(missed):
                 broadcast.reach(_receiver(other, self._host_pids.get(other), sig))
                 signals.note_inferred(other, key, now)
-                self._kill({other}, sig)
+                self._kill({other}, sig, origin)
 
     def _members(self, group: int) -> dict[int, int]:
         """Return the members of the host's process group ``group``, each with its parent, as the cell numbers them."""
@@ -255,12 +255,13 @@ class ProcessReporter:
         self._host_pids = {inner: p for p, inner in self._running[0].numbers().items()}
         return self._host_pids.get(pid)
 
-    def _kill(self, pids: set[int], sig: int) -> None:
+    def _kill(self, pids: set[int], sig: int, origin: Origin | None) -> None:
         for pid in sorted(pids):
             with contextlib.suppress(ProcessLookupError):
                 # At home a child may have become another user's by a set-user-ID program: the owner could not signal it directly.
                 if (here := self.find(pid)) is not None and self._facts.uid in (0, *procfs.status(here).uids[0:3:2]):
-                    os.kill(here, sig)
+                    assert self._running is not None
+                    self._running[0].kill(here, sig, origin)
         self._due.set()
 
     def close(self) -> None:

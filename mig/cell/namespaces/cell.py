@@ -28,6 +28,7 @@ from mig import paths, timeouts, wire
 from mig.cell.namespaces import init, program, sandbox
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
+from mig.cell.namespaces.senders import Senders
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import connections, mapped_files, pipe_owners
 from mig.criu import layout, orphans, ttys, warmup
@@ -59,8 +60,11 @@ class Cell:
     * ``freezer``: the path of ``guest_cgroup`` for a dump that runs inside the cell.
     """
 
-    def __init__(self, spec: CellSpec, control: socket.socket, tty_sock: socket.socket, middle: int, own: Cgroup, guest: Cgroup) -> None:
+    def __init__(
+        self, spec: CellSpec, control: socket.socket, tty_sock: socket.socket, middle: int, own: Cgroup, guest: Cgroup, senders: Senders
+    ) -> None:
         self.spec = spec
+        self.senders = senders
         self.cgroup = CellGroup(spec.cgroup)
         self.own_cgroup = own
         self.guest_cgroup = guest
@@ -117,10 +121,10 @@ class Cell:
             guest.create()
             control, control_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             tty_sock, tty_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            keeper = os.getpid()
+            keeper, senders = os.getpid(), Senders(own)
             middle = os.fork()
             if middle == 0:
-                init.run(spec, keeper, own, guest, control_far, tty_far)
+                init.run(spec, keeper, own, guest, control_far, tty_far, senders.far.fileno())
         except OSError as e:
             top.remove()
             raise CellError("fork", str(e)) from e
@@ -129,7 +133,7 @@ class Cell:
                 os.close(fd)
         control_far.close()
         tty_far.close()
-        cell = cls(spec, control, tty_sock, middle, own, guest)
+        cell = cls(spec, control, tty_sock, middle, own, guest, senders)
         cell._pipes_of_home = of_home
         try:
             cell._prepare()
@@ -334,6 +338,7 @@ class Cell:
             os.close(self.sandbox_fds.pop())
         self._control.close()
         self._tty_sock.close()
+        self.senders.close()
         if self._pidfd >= 0:
             os.close(self._pidfd)
             self._pidfd = -1

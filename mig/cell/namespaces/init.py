@@ -46,20 +46,22 @@ INIT = 1
 _FOSTER = "mig-foster"
 
 
-def run(spec: CellSpec, keeper: int, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket) -> NoReturn:
+def run(
+    spec: CellSpec, keeper: int, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket, signals: int
+) -> NoReturn:
     """Run the process that the keeper has forked. Never returns into the keeper's stack."""
     try:
         libc.pdeathsig()
         if os.getppid() == keeper:  # else it died before we could ask to die with it
-            _middle(spec, own, guest, control, tty_control)
+            _middle(spec, own, guest, control, tty_control, signals)
     finally:
         os._exit(1)
 
 
-def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket) -> None:
+def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket, signals: int) -> None:
     step = "namespaces"
     try:
-        _close_others(spec, control, tty_control)
+        _close_others(spec, control.fileno(), tty_control.fileno(), signals)
         os.setsid()
         os.chdir("/")  # pivot_root moves only those that stand at the old root
         if spec.network >= 0:
@@ -85,7 +87,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             own.add(0)
         libc.set_name(paths.CELL)
         step = "setup"
-        Init(spec, guest.path, control, tty_control).run()
+        Init(spec, guest.path, control, tty_control, signals).run()
     except Exception as e:
         report(control, step, e)
 
@@ -94,9 +96,9 @@ def _open(directory: Path) -> int:
     return os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
-def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.socket) -> None:
+def _close_others(spec: CellSpec, *links: int) -> None:
     """Close all inherited descriptors that the cell does not need, because a stray copy would keep its peer from seeing EOF."""
-    keep = {0, 1, 2, control.fileno(), tty_control.fileno(), spec.img_fd}
+    keep = {0, 1, 2, *links, spec.img_fd}
     keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else []), *(spec.pids[1:] if spec.pids else ())}
     keep |= {spec.view} - {-1}
     edges = sorted(keep | ({spec.placeholders.link} if spec.placeholders else set()))
@@ -108,8 +110,9 @@ def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.so
 class Init:
     """The cell's PID 1. Its forked copies run the session leader and the guest's parent."""
 
-    def __init__(self, spec: CellSpec, guest_cgroup: Path, control: socket.socket, tty_control: socket.socket) -> None:
+    def __init__(self, spec: CellSpec, guest_cgroup: Path, control: socket.socket, tty_control: socket.socket, signals: int) -> None:
         self.spec = spec
+        self.signals = signals
         self.guest_cgroup = guest_cgroup
         # At home the keeper moves the worker later, so that its startup does not count against the limits of the guest's unit.
         self.worker_cgroup = _open(guest_cgroup) if spec.mode == "remote" else -1
@@ -171,7 +174,7 @@ class Init:
 
     def _duties(self, guest: int) -> Duties:
         """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
-        duties = Duties(self.control.fileno(), guest, slave=self.slave, reports=self.reports)
+        duties = Duties(self.control.fileno(), guest, slave=self.slave, reports=self.reports, signals=self.signals)
         if (tty := self.tty_control) is None:
             return duties
         return duties._replace(terminal=tty.sock.fileno(), foreground=tty.foreground, background=tty.background)
@@ -254,13 +257,13 @@ class Init:
         for pid in pids:
             processes.fork_placeholder(pid, self.program, self._accept_signals)
 
-    def _accept_signals(self) -> Duties | None:
-        """If this process stands for another process of a part's job, let the part signal it, and return that duty."""
-        if (placeholders := self.spec.placeholders) is None or os.getpid() not in placeholders.pids:
-            return None
-        processes.accept_signals(self.spec.facts.uid, self.spec.facts.gid)
-        self.reports = placeholders.link
-        return Duties(control=-1, reports=self.reports)
+    def _accept_signals(self) -> Duties:
+        """If this process stands for another process of a part's job, let the part signal it. Return a placeholder's duties."""
+        if (placeholders := self.spec.placeholders) is not None and os.getpid() in placeholders.pids:
+            processes.accept_signals(self.spec.facts.uid, self.spec.facts.gid)
+            self.reports = placeholders.link
+            return Duties(control=-1, reports=self.reports, signals=self.signals)
+        return Duties(control=-1, signals=self.signals)
 
     def _fork_spawner(self, link: int, group: int) -> None:
         """Fork the process that creates a part's other placeholders, in process group ``group`` (0: a new one)."""
@@ -268,7 +271,7 @@ class Init:
             try:
                 os.setpgid(0, group)
                 processes.accept_signals(self.spec.facts.uid, self.spec.facts.gid)
-                self.program.execute(processes.STAND_IN, Duties(control=-1, reports=link, spawns=1))
+                self.program.execute(processes.STAND_IN, Duties(control=-1, reports=link, spawns=1, signals=self.signals))
             finally:
                 os._exit(1)
 

@@ -55,7 +55,7 @@ def fork_as(pid: int) -> int:
     return child
 
 
-def fork_placeholder(pid: int, program: Program, prepare: Callable[[], Duties | None]) -> None:
+def fork_placeholder(pid: int, program: Program, prepare: Callable[[], Duties]) -> None:
     """Fork an idle process group leader with this PID. It inherits that signals are ignored, and calls ``prepare`` for its duties."""
     if fork_as(pid) == 0:
         try:

@@ -1,7 +1,6 @@
 /* mig-cell: the program that a cell's own processes execute once they have only to wait. As forks of the keeper they would take 4 MiB each.
  *
- *   mig-cell NAME                     occupy a PID
- *   mig-cell NAME NUMBER...           also do the duties of `struct duties`, whose fields are the numbers (mig/cell/namespaces/program.py)
+ *   mig-cell NAME NUMBER...     occupy a PID, and do the duties of `struct duties`, whose fields are the numbers (program.py)
  *
  * NAME is the name in ps. Messages are packets of msgpack, as mig/messages/cell.py and mig/messages/children.py define them. All signals
  * except SIGCHLD are already ignored.
@@ -10,6 +9,7 @@
 #include <errno.h>
 #include <linux/sched.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -38,6 +38,7 @@ static struct duties {
 	int first, last; /* the current PID range */
 	int reports;    /* in a part's cell: the socket on which signals from the guest are reported; all signals are blocked */
 	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
+	int signals;    /* the socket, shared by all of the cell's own processes, for orders to signal the guest */
 } my;
 
 static void die(const char *what)
@@ -159,9 +160,9 @@ static void reap(void)
 
 /* -- the terminal ------------------------------------------------------------------------------------------------------------------- */
 
-static _Noreturn void idle(const char *name)
+static _Noreturn void idle(void)
 {
-	prctl(PR_SET_NAME, name);
+	prctl(PR_SET_NAME, "mig-stand-in");
 	syscall(SYS_close_range, 0, ~0U, 0);
 	for (;;)
 		pause();
@@ -188,7 +189,7 @@ static int switch_terminal(int on)
 	if (!my.background) {
 		pid_t child = fork();
 		if (!child)
-			idle("mig-stand-in");
+			idle();
 		if (child < 0 || setpgid(child, child))
 			return -1;
 		my.background = child;
@@ -296,6 +297,63 @@ static void steer_cursor(void)
 	report_cursor();
 }
 
+/* -- signals from home (mig/cell/namespaces/senders.py) ----------------------------------------------------------------------------- */
+
+static struct signal_order {
+	uint64_t number, value;
+	int by, target, sig, sender; /* `by`: the process that is to execute the order */
+	uid_t uid;
+	int has_value;
+} signal_order;
+
+/* Call kill(2) with the sender's real user ID, and return an errno or 0. The raw system call changes only this thread's ID. */
+static int kill_as_user(void)
+{
+	return syscall(SYS_setresuid, signal_order.uid, -1, -1) || kill(signal_order.target, signal_order.sig) ? errno : 0;
+}
+
+static int run_thread(void *error) { return *(int *)error = kill_as_user(); }
+
+/* The two functions below return an errno or 0, or -1 if they could not try. This one uses a thread, because the guest could kill a
+ * process that has its user ID. */
+static int kill_from_thread(void)
+{
+	static _Alignas(16) char stack[16384];
+	int error = 0, flags = CLONE_VM | CLONE_FILES | CLONE_FS | CLONE_SIGHAND | CLONE_THREAD | CLONE_VFORK;
+	return clone(run_thread, stack + sizeof stack, flags, &error) < 0 ? -1 : error;
+}
+
+static int kill_from_child(void)
+{
+	struct clone_args args = {.exit_signal = SIGCHLD, .set_tid = (uintptr_t)&signal_order.sender, .set_tid_size = 1};
+	int status = 0;
+	long child = syscall(SYS_clone3, &args, sizeof args);
+	if (!child)
+		_exit(kill_as_user());
+	if (child < 0)
+		return -1;
+	while (waitpid(child, &status, WUNTRACED) > 0 && WIFSTOPPED(status)) /* the guest may answer with any signal */
+		kill(child, SIGCONT);
+	return WIFEXITED(status) ? WEXITSTATUS(status) : 0;
+}
+
+static void send_signal(void)
+{
+	struct signal_order *o = &signal_order;
+	if (recv(my.signals, o, sizeof *o, MSG_DONTWAIT | MSG_PEEK) != sizeof *o || o->by != getpid())
+		return;
+	if (recv(my.signals, o, sizeof *o, MSG_DONTWAIT) != sizeof *o) /* the keeper has withdrawn it */
+		return;
+	int64_t reply[2] = {o->number, o->has_value ? -1 : o->sender == getpid() ? kill_from_thread() : kill_from_child()};
+	if (reply[1] < 0) {
+		siginfo_t info = {.si_signo = o->sig, .si_code = SI_QUEUE};
+		info.si_pid = o->sender, info.si_uid = o->uid, info.si_ptr = (void *)o->value;
+		reply[1] = syscall(SYS_rt_sigqueueinfo, o->target, o->sig, &info) ? errno : 0;
+	}
+	if (send(my.signals, reply, sizeof reply, MSG_NOSIGNAL) < 0 && errno != EPIPE && errno != ECONNRESET)
+		die("send");
+}
+
 /* -- a part's placeholders (mig/cell/split/relatives.py) --------------------------------------------------------------------------- */
 
 static void announce_placeholder(int pid, int group, int is_spawner)
@@ -338,6 +396,10 @@ static void read_signals(int signals)
 		struct packet p = message("signalled");
 		put_int(key(&p, "pid"), getpid());
 		put_int(key(&p, "sig"), info.ssi_signo);
+		put_int(key(&p, "sender"), info.ssi_pid);
+		put(key(&p, "uid"), 0xce, info.ssi_uid, 4);
+		if (info.ssi_code == SI_QUEUE)
+			put(key(&p, "value"), 0xcf, info.ssi_ptr, 8);
 		send_packet(my.reports, &p, 0);
 	}
 	if (errno != EAGAIN)
@@ -347,10 +409,8 @@ static void read_signals(int signals)
 int main(int argc, char **argv)
 {
 	int numbers[sizeof my / sizeof(int)], count = sizeof numbers / sizeof *numbers;
-	if (argc == 2)
-		idle(argv[1]);
 	if (argc != 2 + count) {
-		fprintf(stderr, "usage: mig-cell NAME [NUMBER...] (started by a keeper)\n");
+		fprintf(stderr, "usage: mig-cell NAME NUMBER... (started by a keeper)\n");
 		return 2;
 	}
 	prctl(PR_SET_NAME, argv[1]);
@@ -374,6 +434,7 @@ int main(int argc, char **argv)
 	for (;;) {
 		int orders = my.spawns ? my.reports : -1;
 		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}, {orders, POLLIN, 0}};
+		send_signal();
 		reap();
 		if (poll(sources, 4, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
 			die("poll");

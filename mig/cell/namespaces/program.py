@@ -26,6 +26,7 @@ class Duties(NamedTuple):
     last: int = 0
     reports: int = -1
     spawns: int = 0
+    signals: int = -1
 
 
 def check() -> None:
@@ -40,11 +41,11 @@ class Program:
     def __init__(self) -> None:
         self._directory = os.open(paths.libexec(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
-    def execute(self, name: str, duties: Duties | None = None) -> NoReturn:
+    def execute(self, name: str, duties: Duties) -> NoReturn:
         """Execute the program under ``name``, keeping only the descriptors of ``duties``. Raises ``OSError``."""
         libc.close_range(3, flags=libc.CLOSE_RANGE_CLOEXEC)
-        for fd in (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports) if duties else ():
+        for fd in (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports, duties.signals):
             if fd >= 0:
                 os.set_inheritable(fd, True)
         # by its file name, which the kernel shows until the program has named itself: guests recognize a cell by the name of its init
-        syscalls.execveat(self._directory, paths.CELL, [paths.CELL, name, *map(str, duties or ())])
+        syscalls.execveat(self._directory, paths.CELL, [paths.CELL, name, *map(str, duties)])

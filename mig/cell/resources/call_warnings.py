@@ -99,15 +99,16 @@ class CallWarnings:
             with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
                 self._detectors.append((Counter(f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning))
 
-    def watch_signals(self, cgroup: Path, facts: ProcessFacts) -> None:
-        """Detect signals to the guest's parent, and to its process group if that has its leader at home."""
-        targets = [f"pid == {facts.ppid}"] * (facts.ppid > 1)
-        if facts.pgid > 1 and facts.pgid not in facts.tree:
-            group = f"pid == {facts.pgid} || pid == {-facts.pgid % (1 << 32)} || pid == {-facts.pgid % (1 << 64)}"
+    def watch_signals(self, cgroup: Path, facts: ProcessFacts, relatives: Iterable[int]) -> None:
+        """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``."""
+        at_home = {pid for pid in (facts.ppid, facts.pgid, facts.sid) if pid > 1}.difference(facts.tree, relatives)
+        targets = [f"pid == {pid}" for pid in sorted(at_home)]
+        if facts.pgid in at_home:
+            group = f"pid == {-facts.pgid % (1 << 32)} || pid == {-facts.pgid % (1 << 64)}"
             targets += [group, '(pid == 0 && comm != "timeout")']  # timeout(1) has its own group
-        if targets:
-            warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home"
-            signals = partial(Counter, "syscalls/sys_enter_kill", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup))
+        warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home"
+        for call in ("kill", "rt_sigqueueinfo") if targets else ():
+            signals = partial(Counter, f"syscalls/sys_enter_{call}", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup))
             self._add(signals, f"{warning}; if it was meant for them, run it without moves or checkpoints")
 
     def watch_files(self, cgroup: Path, device: int) -> None:

@@ -26,9 +26,11 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
     return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
-def record_probes(cgroup: Path) -> Recorder | None:
-    """Record the PIDs to which kill(2) sends a signal."""
-    return _record("syscalls/sys_enter_kill", f"pid > 0 && pid <= {1 << 22}", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+def record_probes(cgroup: Path) -> list[Recorder]:
+    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2)."""
+    events = (f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open"))
+    made = (_record(event, f"pid > 0 && pid <= {1 << 22}", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
+    return [recorder for recorder in made if recorder is not None]
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:

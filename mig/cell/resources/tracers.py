@@ -40,8 +40,7 @@ class Tracers:
         own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
         self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own)
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
-        if not request.relatives:
-            self._calls.watch_signals(cgroup, facts)
+        self._calls.watch_signals(cgroup, facts, request.relatives or ())
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":

@@ -22,6 +22,7 @@ from mig.channels.link import Barrier
 from mig.kernel import procfs
 from mig.messages import split
 from mig.messages.cell import Placeholder, Signalled, Spawn
+from mig.messages.children import Origin
 from mig.messages.message import Message, read
 from mig.model import ProcessFacts
 
@@ -116,17 +117,18 @@ class CellRelatives:
 
     async def _check(self) -> None:
         async with self._checking:
-            signals = [*self._read_reports(), *self._read_states()]
+            signals = [*self._read_reports(), *((pid, sig, None) for pid, sig in self._read_states())]
             if signals and (delivered := self._barrier()) is not None:
                 await asyncio.wait([delivered])
-            for pid, sig in signals:
+            for pid, sig, origin in signals:
                 if pid != self._spawner:
-                    await self._tell(split.RelativeSignal(pid=pid, sig=sig))
+                    await self._tell(split.RelativeSignal(pid=pid, sig=sig, origin=origin))
                 elif self._facts.pgid not in self._facts.tree:
-                    await self._tell(split.RelativeSignal(group=self._facts.pgid, skip=sorted(self._alive | self._killed), sig=sig))
+                    skip = sorted(self._alive | self._killed)
+                    await self._tell(split.RelativeSignal(group=self._facts.pgid, skip=skip, sig=sig, origin=origin))
 
-    def _read_reports(self) -> Iterator[tuple[int, int]]:
-        """Yield the PID and the signal of each report that is waiting."""
+    def _read_reports(self) -> Iterator[tuple[int, int, Origin]]:
+        """Yield the PID, the signal and the origin of each report that is waiting."""
         assert self._link is not None
         with contextlib.suppress(BlockingIOError, ConnectionError):
             while packet := self._link.recv(4096):
@@ -137,10 +139,10 @@ class CellRelatives:
                     case Placeholder(pid=pid, group=group):
                         self._requested[pid] = group
                         self._alive.add(pid)
-                    case Signalled(pid=pid, sig=sig):
+                    case Signalled(pid=pid, sig=sig, sender=sender, uid=uid, value=value):
                         if sig == signal.SIGCONT:
                             self._stopped.discard(pid)
-                        yield pid, sig
+                        yield pid, sig, Origin(pid=sender, uid=uid, value=value)
             asyncio.get_running_loop().remove_reader(self._link)
 
     def _read_states(self) -> Iterator[tuple[int, int]]:
