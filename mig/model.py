@@ -267,6 +267,7 @@ class ProcessFacts(Mapped):
     shared_files: list[SharedFile] = field(default_factory=list)
     connected: bool = False  # it has sockets of TCP or UDP
     loopback6: bool = False  # one of them at ::1
+    is_in_proc: bool = False  # it has /proc open, or works there
     reasons: list[str] = field(default_factory=list)
     device: int = 0  # st_dev of its files in a cell that mounts home's; 0: it has home's own, or an older version does not tell
     compares: list[str] = field(default_factory=list)  # reasons against a move that changes that number

@@ -121,6 +121,7 @@ def _inspect(
         uses="" if guest or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
+        is_in_proc=any(m.cwd == "/proc" or any(f.target == "/proc" for f in m.files) for m in scene.members),
         reasons=sentences(found.obstacles) + cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
     )

@@ -21,6 +21,8 @@ SEARCHES = [
     "pgrep -x tail", "ps -q $0", "ps axo comm | grep -x tail", "cat /proc/*/comm | grep -x tail", "test -d /proc/$0", "cat /proc/$0/stat",
     "test -r /proc/$0", "stat /proc/$0", "readlink /proc/$0/exe", "python3 -Sc \"import os; os._exit(not os.access('/proc/$0', 0))\"",
     *(f"python3 -Sc \"import ctypes, os; os._exit(ctypes.CDLL(None).syscall({call}) < 0)\"" for call in OLD_CALLS),
+    "(cd /proc && test -d $0)", "(cd /proc && cat ./$0/stat 2>&1)", "(cd /proc/self && test -e ../$0)", "(cd /proc/$0 2>&1)",
+    "python3 -Sc \"import os; os._exit(not os.access('$0/stat', 0, dir_fd=os.open('/proc', os.O_PATH)))\"",
 ]  # fmt: skip
 
 
@@ -54,10 +56,23 @@ def test_a_search_that_finds_no_process_is_reported(lab: Any, search: str) -> No
 
 
 @pytest.mark.thorough
+def test_so_is_one_by_a_guest_that_has_arrived_in_proc(lab: Any) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"test ! -d {at_home}"], 1000, cwd="/proc", check=True)
+    assert "has searched the processes on n2" in said.stderr
+
+
+@pytest.mark.thorough
 def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
     script = "test -d /.cell && ps -o comm= -q $$; /bin/false & wait; test ! -d /proc/$! -a -e /proc/$PPID/stat -a -e /proc/1"
     said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", script], 1000, check=True)
     assert (said.stdout, said.stderr) == ("sh\n", "")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("script", ["cd /proc; /bin/false & wait; test ! -d $! -a -e $$/stat -a ! -e 7.log", "cd /tmp; test ! -e 7/stat"])
+def test_nor_is_a_relative_path_that_names_no_other_process(lab: Any, script: str) -> None:
+    assert lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"test -d /.cell || exit; {script}"], 1000, check=True).stderr == ""
 
 
 @pytest.mark.thorough

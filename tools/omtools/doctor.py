@@ -135,10 +135,10 @@ def _fuse(root: bool) -> Check:
 
 def _tracepoints(root: bool) -> Check:
     try:
-        for event, condition in (("filelock/flock_lock_inode", "ret == 0"), ("syscalls/sys_enter_lseek", "whence == 0")):
+        for event, condition in (("filelock/flock_lock_inode", "ret == 0"), ("syscalls/sys_enter_chdir", 'filename.ustring == "/"')):
             tracepoints.Counter(event, condition, threads=[os.getpid()]).close()
     except OSError as e:
-        remedy = "use a kernel with CONFIG_FTRACE_SYSCALLS, without lockdown=confidentiality" if root else "run it as root"
+        remedy = "use Linux 5.17 or newer with CONFIG_FTRACE_SYSCALLS, without lockdown=confidentiality" if root else "run it as root"
         return Check("tracepoints", None, f"{e.strerror}: locks, seeks and watches that go wrong for a guest are not reported", remedy)
     return Check("tracepoints", True, "locks, seeks and watches can be counted")
 

@@ -12,33 +12,45 @@ from pathlib import Path
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
-from mig.pids.proc_filter import foreign_path
+from mig.pids.proc_filter import foreign_name, foreign_path
 from mig.pids.ranges import PidRange, merge
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
 _LOOKUPS = {
     "newfstatat": "filename", "statx": "filename", "openat": "filename", "access": "filename", "faccessat": "filename",
     "faccessat2": "filename", "readlink": "path", "readlinkat": "pathname", "open": "filename", "newstat": "filename",
-    "newlstat": "filename",
+    "newlstat": "filename", "chdir": "filename",
 }  # fmt: skip
 """The system calls by which programs look up a process in /proc, with the name of their path argument."""
 _OPENS = ("openat", "open")
+_IS_PROC = 'filename.ustring == "/proc" || filename.ustring == "/proc/"'
+_ENTRIES = {**dict.fromkeys(_OPENS, _IS_PROC), "chdir": 'filename.ustring ~ "/proc*" || filename.ustring == "proc"'}
+"""The calls that make /proc the start of relative paths."""
+_NOT_CRIU = 'comm != "ld.so"'
+"""CRIU runs in the guest's cgroup, under the name of its loader, and works in /proc."""
 _SOCKET_TABLES = " || ".join(f'filename.ustring ~ "/proc*/net/{name}"' for name in ("tcp", "tcp6", "udp", "udp6", "unix"))
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
 
 class _Lookups:
-    """Counts the lookups of /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`."""
+    """Detects lookups of /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`.
 
-    def __init__(self, cgroup: Path, own: list[PidRange]) -> None:
-        self._cgroup, self._own, self._earlier = str(cgroup), own, 0
+    A filter cannot see where a relative path starts. So one that looks like a PID counts only if the guest has also entered /proc.
+    """
+
+    def __init__(self, cgroup: Path, own: list[PidRange], *, has_entered: bool) -> None:
+        self._cgroup, self._own = str(cgroup), own
+        self._seen = {"entry"} if has_entered else set()
         self._counters = self._open()
 
-    def _open(self) -> list[Counter]:
+    def _open(self) -> list[tuple[str, Counter]]:
+        wanted = [("entry", call, f"({condition}) && {_NOT_CRIU}") for call, condition in _ENTRIES.items()]
+        for kind, build in (("absolute", foreign_path), ("relative", foreign_name)):
+            conditions = {argument: f"{build(self._own, argument)} && {_NOT_CRIU}" for argument in set(_LOOKUPS.values())}
+            wanted += [(kind, call, conditions[argument]) for call, argument in _LOOKUPS.items()]
         with contextlib.ExitStack() as stack:
-            conditions = {argument: foreign_path(self._own, argument) for argument in set(_LOOKUPS.values())}
-            made = (Counter(f"syscalls/sys_enter_{call}", conditions[argument], cgroup=self._cgroup) for call, argument in _LOOKUPS.items())
-            counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
+            made = ((kind, Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup)) for kind, call, condition in wanted)
+            counters = [(kind, stack.enter_context(contextlib.closing(counter))) for kind, counter in made]
             stack.pop_all()
         return counters
 
@@ -46,17 +58,20 @@ class _Lookups:
         before, self._own = merge(self._own), merge([*self._own, *pids])
         if self._counters and self._own != before:
             with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
-                counters, earlier = self._open(), self.read()
+                counters, seen = self._open(), self._kinds()
                 self.close()
-                self._counters, self._earlier = counters, earlier
+                self._counters, self._seen = counters, seen
 
-    def read(self) -> int:
-        return self._earlier + sum(counter.read() for counter in self._counters)
+    def _kinds(self) -> set[str]:
+        return self._seen | {kind for kind, counter in self._counters if counter.read()}
+
+    def read(self) -> bool:
+        return "absolute" in (seen := self._kinds()) or {"entry", "relative"} <= seen
 
     def close(self) -> None:
-        self._earlier = 0
+        self._seen = set()
         while self._counters:
-            self._counters.pop().close()
+            self._counters.pop()[1].close()
 
 
 _Detector = Counter | ListingDetector | _Lookups
@@ -68,27 +83,25 @@ class CallWarnings:
     def __init__(self, node: str) -> None:
         self._node = node
         self._detectors: list[tuple[_Detector, str]] = []
-        self._lookups: _Lookups | None = None
         self._failure = ""
 
-    def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange]) -> None:
+    def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange], *, is_in_proc: bool = False) -> None:
         """Detect searches of ``proc``, the cell's /proc: a listing, or a lookup of a PID outside ``own``.
 
-        Without ``own``, or on an old kernel, only a ps that has looked one up in vain is detected.
+        Without ``own``, which an older home does not give, only a ps that has looked one up in vain is detected.
         """
         warning = f"it has searched the processes on {self._node}, where it sees only its own; {_UNMOVED}"
-        with contextlib.suppress(OSError):
-            self._lookups = _Lookups(cgroup, own) if own else None
-        if self._lookups is not None:
-            self._detectors.append((self._lookups, warning))
+        if own:
+            self._add(partial(_Lookups, cgroup, own, has_entered=is_in_proc), warning)
         else:
             self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)
 
     def add_own(self, pids: Iterable[PidRange]) -> None:
         """Take these PIDs for the guest's own from now on."""
-        if self._lookups is not None:
-            self._lookups.add_own(pids)
+        for detector, _ in self._detectors:
+            if isinstance(detector, _Lookups):
+                detector.add_own(pids)
 
     def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
         """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""
@@ -96,7 +109,7 @@ class CallWarnings:
         tables += [*((call, _SOCKET_TABLES, "sockets") for call in _OPENS), ("socket", _SOCK_DIAG, "sockets")] * sockets
         for call, condition, what in tables:
             warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
-            with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
+            with contextlib.suppress(OSError):  # watch_processes reports a kernel without such filters
                 self._detectors.append((Counter(f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning))
 
     def watch_signals(self, cgroup: Path, facts: ProcessFacts, relatives: Iterable[int]) -> None:

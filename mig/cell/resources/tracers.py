@@ -38,7 +38,7 @@ class Tracers:
         self.probes = PidProbes(cgroup, init, facts, children, tell)
         arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
         own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
-        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own)
+        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own, is_in_proc=facts.is_in_proc)
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
         self._calls.watch_signals(cgroup, facts, request.relatives or ())
         if request.saves:

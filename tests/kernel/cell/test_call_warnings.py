@@ -19,6 +19,21 @@ def test_forbidden_tracepoints_cause_one_warning():
     assert warning.startswith("n2 cannot check whether its locks") and "mosctl doctor" in warning
 
 
+WITHOUT_STRING_FILTERS = """
+from mig.cell.resources import call_warnings
+from mig.kernel import cgroup
+from mig.pids.ranges import PidRange
+call_warnings.foreign_path = lambda own, argument: f'{argument}.unknown == "/proc"'  # as .ustring is before Linux 5.17
+warnings = call_warnings.CallWarnings("n2")
+warnings.watch_processes(cgroup.root(), "/proc/sys/debug", [PidRange(1, 9)])
+print(*(warning for warning in warnings.take() if "cannot check" in warning))
+"""
+
+
+def test_so_does_a_kernel_that_cannot_filter_by_path():
+    assert "searches for processes" in subprocess.check_output([sys.executable, "-c", WITHOUT_STRING_FILTERS], text=True)
+
+
 HANDOVER_WITHOUT_ACCESS = """
 import ctypes, fcntl, os, tempfile
 from mig.homefs.locks.handover import GuestLocks
