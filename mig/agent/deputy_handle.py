@@ -110,7 +110,7 @@ class DeputyHandle:
     async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
         """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""
         assert source.converter is not None
-        what = self.pid, str(source.group.path), source.drop_signals
+        what = self.pid, str(source.group.path), source.signals.left(self.pid)
         try:
             return await source.converter.convert(*what, hold=holds)
         except DeputyError as e:
@@ -124,7 +124,7 @@ class DeputyHandle:
         """Kill the original's descendants. If the memory of any is still to be sent, all stay frozen until then."""
         if not (descendants := (tree := procfs.tree(self.pid))[1:]):
             return
-        self._originals = Originals(tree, source.img)
+        self._originals = Originals(tree)
         if source.held_members() & set(descendants):
             self._members = held_memory.HeldMembers(descendants)
             await asyncio.to_thread(self._originals.block_signals)

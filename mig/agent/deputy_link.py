@@ -11,12 +11,11 @@ import logging
 import os
 import signal
 import socket
-import struct
 from collections import deque
 from collections.abc import Callable
 
 from mig import timeouts
-from mig.deputy import link, orphan
+from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs
 from mig.messages.children import Origin
@@ -25,17 +24,26 @@ from mig.model import ProcessId
 log = logging.getLogger(__name__)
 
 PACKET = 8192
-_SIGINFO = struct.Struct("=iii4xiIQ96x")  # si_signo, si_errno, si_code, si_pid, si_uid, si_value
 
 
 def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
     """Signal the deputy with this pidfd in the name of a process of its job. Raises ``ProcessLookupError``."""
     if origin is not None:
-        mark = link.RELAYED_KILL if origin.value is None else 0
+        s = link.Signal(sig, link.SI_QUEUE, origin.pid, origin.uid, origin.value or 0, link.RELAYED_KILL if origin.value is None else 0)
         with contextlib.suppress(BlockingIOError):  # its user has too many queued signals, which does not stop kill(2)
-            pidfd.send_info(deputy, sig, _SIGINFO.pack(sig, mark, link.SI_QUEUE, origin.pid, origin.uid, origin.value or 0))
+            pidfd.send_info(deputy, sig, pending_signals.pack(s))
             return
     signal.pidfd_send_signal(deputy, sig)
+
+
+def as_sent(s: link.Signal, receiver: int) -> link.Signal:
+    """Return a signal with its sender's user ID outside the user namespace of ``receiver``, and a relayed kill(2) with its own code."""
+    with contextlib.suppress(ProcessLookupError):
+        s = dataclasses.replace(s, uid=procfs.outer_uid(receiver, s.uid))
+        # Users can set the mark too, but only to name themselves.
+        if (s.code, s.error) == (link.SI_QUEUE, link.RELAYED_KILL) and procfs.status(receiver).uids[0] == s.uid:
+            s = dataclasses.replace(s, code=link.SI_USER)
+    return s
 
 
 def checked(origin: Origin | None, uid: int) -> Origin | None:
@@ -101,16 +109,7 @@ class DeputyLink:
                 return
             self._stop_signal = 0
         if link.should_forward(s, leads=self._leads):
-            self.on_signal(self._as_sent(s))
-
-    def _as_sent(self, s: link.Signal) -> link.Signal:
-        """Return the signal with its sender's user ID outside the deputy's user namespace, and a relayed kill(2) with its own code."""
-        with contextlib.suppress(ProcessLookupError):
-            s = dataclasses.replace(s, uid=procfs.outer_uid(self.deputy.pid, s.uid))
-            # Users can set the mark too, but only to name themselves.
-            if (s.code, s.error) == (link.SI_QUEUE, link.RELAYED_KILL) and procfs.status(self.deputy.pid).uids[0] == s.uid:
-                s = dataclasses.replace(s, code=link.SI_USER)
-        return s
+            self.on_signal(as_sent(s, self.deputy.pid))
 
     def _answer(self, m: link.Reached, fds: list[int]) -> None:
         made = [socket.socket(fileno=fd) for fd in fds]

@@ -47,6 +47,7 @@ from mig.criu.credentials import Withheld
 from mig.criu.file_offsets import Mark
 from mig.criu.process_attrs import Settings
 from mig.criu.validate import Agreement, objections, warm_up
+from mig.deputy.restart_syscalls import make_interruptible
 from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import ioctls
@@ -320,11 +321,13 @@ class DestinationKeeper(KeeperBase):
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
-        inside = self.settings.inner or locks.inner or self.semaphores.is_traced
+        signalled = self.guest.with_signals()
+        inside = signalled or self.settings.inner or locks.inner or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
         await self.memory.push()
         await cell.released()
         if inside:
+            make_interruptible(t for p in signalled for t in self.guest.rewound_threads(p, img))
             locks.take_inside(self.guest.pids())
             self.semaphores.trace()
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw, self.semaphores.hand_over)

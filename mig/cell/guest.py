@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import os
 import signal
+import time
 
 from mig.cell.namespaces.cell import Cell
+from mig.criu import images
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.page_out import page_out
 from mig.messages.children import Origin
+
+_RESUME_S, _RESUME_TICKS = 2.0, 2
+"""A restored thread counts as back in its system call after this many seconds, or this many clock ticks of CPU time."""
 
 
 class Guest:
@@ -28,6 +34,7 @@ class Guest:
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
         self.warnings: list[str] = []
+        self._resumed_by = 0.0
 
     def lose_root(self) -> None:
         self.has_root = False
@@ -63,6 +70,36 @@ class Guest:
             return any(procfs.stat(p).is_exiting for p in (self.pid, self.cell.init_pid))
         except ProcessLookupError:
             return True
+
+    def with_signals(self) -> list[int]:
+        """Return the restored processes that may run a signal handler before anything else: they have pending signals, or are stopped."""
+        found = []
+        for p in self.cell.restored:
+            with contextlib.suppress(ProcessLookupError):
+                if (status := procfs.status(p)).shd_pending | status.sig_pending:  # CRIU stops a process with SIGSTOP
+                    found.append(p)
+        return found
+
+    def rewound_threads(self, pid: int, img: str) -> list[int]:
+        """Return the threads of a restored process that will repeat a system call, according to the images in ``img``."""
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # it was killed
+            return [tid for tid in procfs.threads(pid) if images.is_rewound(img, procfs.inner(pid, tid))]
+        return []
+
+    def on_resume(self) -> None:
+        """Note that the restored guest has been thawed."""
+        self._resumed_by = time.monotonic() + _RESUME_S
+
+    async def wait_until_resumed(self) -> None:
+        """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""
+        first: dict[int, int] = {}
+        while time.monotonic() < self._resumed_by:
+            now = _runnable(self.cell.restored)
+            first = now | first
+            if all(ticks >= first[tid] + _RESUME_TICKS for tid, ticks in now.items()):
+                break
+            await asyncio.sleep(0.002)
+        self._resumed_by = 0.0
 
     def signal(self, sig: int, origin: Origin | None, *, group: bool) -> None:
         """Send a signal to the root process or, with ``group``, to its whole process group, as a terminal does."""
@@ -113,6 +150,16 @@ class Guest:
             with contextlib.suppress(ProcessLookupError):
                 rss += procfs.status(p).rss
         return rss
+
+
+def _runnable(pids: list[int]) -> dict[int, int]:
+    """Return the CPU time, in clock ticks, of each runnable thread of these processes."""
+    found = {}
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            stats = {tid: procfs.stat(pid, tid) for tid in procfs.threads(pid)}
+            found |= {tid: stat.utime + stat.stime for tid, stat in stats.items() if stat.state == "R"}
+    return found
 
 
 def _is_reverse_deputy(pid: int) -> bool:

@@ -92,10 +92,12 @@ class Keeper(RunningKeeper):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender, origin=origin):
+                await self.guest.wait_until_resumed()
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin):
+                await self.guest.wait_until_resumed()
                 if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
                     self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
             case children.Covered(pids=pids):

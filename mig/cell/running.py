@@ -66,6 +66,7 @@ class RunningKeeper(DestinationKeeper):
         raise NotImplementedError
 
     async def _supervise(self) -> None:
+        self.guest.on_resume()
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:
             self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)

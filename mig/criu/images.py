@@ -28,7 +28,6 @@ NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 202, 230
 _EXTERN, _CALLBACK = 1, 4  # USK_EXTERN: the end of a connection that stays; USK_CALLBACK: somebody else sees to this one
 TCP_LISTEN = 10
 _EINTR = 2**64 - 4
-_NO_SYSCALL = 2**64 - 1
 _PE_LAZY, PE_PRESENT = 2, 4
 COUNT_BEFORE_4_2 = 2
 """The number of the field in which CRIU up to 4.1 counts the pages of an entry."""
@@ -138,18 +137,20 @@ def write_locks(img_dir: str | os.PathLike[str], held: Iterable[Lock]) -> None:
     )
 
 
-def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> int:
-    """Return the mask (bit ``sig - 1``) of the signals that the images hold as pending for the process or its main thread.
+def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> list[tuple[int, int]]:
+    """Return the number and si_code of each signal that the images hold as pending for the process or its main thread.
 
     ``pid`` is the PID in the images, that is, in the namespace in which the dump ran.
     """
     _, (core,) = read_entries(Path(img_dir) / f"core-{pid}.img", layout.image("core").core_entry)
-    mask = 0
-    for queue in (core.tc.signals_s, core.thread_core.signals_p):
-        for entry in queue.signals:
-            (sig,) = struct.unpack_from("<i", entry.siginfo)
-            mask |= 1 << (sig - 1)
-    return mask
+    queues = core.tc.signals_s, core.thread_core.signals_p
+    return [struct.unpack_from("<i4xi", entry.siginfo) for queue in queues for entry in queue.signals]
+
+
+def is_rewound(img_dir: str | os.PathLike[str], tid: int) -> bool:
+    """Return whether the images have the thread in a system call that it repeats when it is restored."""
+    _, (core,) = read_entries(Path(img_dir) / f"core-{tid}.img", layout.image("core").core_entry)
+    return bool(core.thread_info.gpregs.ax == core.thread_info.gpregs.orig_ax)
 
 
 def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[InterruptedCall]) -> list[int]:
@@ -169,7 +170,7 @@ def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[Interru
         if regs.ax != _EINTR:
             continue  # a call that CRIU restarts by itself
         regs.ip -= 2
-        regs.ax, regs.orig_ax = call.nr, _NO_SYSCALL
+        regs.ax = regs.orig_ax = call.nr
         if call.nr == NR_NANOSLEEP and regs.si:
             regs.di = regs.si
         elif call.nr == NR_CLOCK_NANOSLEEP and regs.r10:

@@ -5,5 +5,6 @@ into its deputy by ptrace, then read ``deputy.c`` and its protocol in ``link.py`
 and ``repair.py`` recovers if that process dies.
 
 The other modules use ptrace on frozen processes for related jobs: restarting interrupted system calls (``restart_syscalls.py``),
-completing short writes (``short_writes.py``, ``short_copies.py``), and handing over locks (``release_locks.py``, ``own_flock.py``).
+completing short writes (``short_writes.py``, ``short_copies.py``), taking pending signals (``pending_signals.py``), and handing over
+locks (``release_locks.py``, ``own_flock.py``).
 """

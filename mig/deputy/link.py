@@ -16,6 +16,7 @@ SI_USER = 0
 SI_KERNEL = 0x80
 SI_QUEUE = -1
 SI_TKILL = -6
+FROM_A_PROCESS = (SI_USER, SI_QUEUE, SI_TKILL)
 RELAYED_KILL = 0x4D4947
 """The si_errno with which an agent marks SI_QUEUE as standing for kill(2) by a part, because it cannot forge SI_USER."""
 
@@ -68,7 +69,7 @@ class Signal:
     @property
     def origin(self) -> Origin | None:
         """The sender, unless it is the kernel or outside the deputy's PID namespace."""
-        if self.code not in (SI_USER, SI_QUEUE, SI_TKILL) or not 0 <= self.pid < 1 << 31 or not (self.pid or self.code == SI_QUEUE):
+        if self.code not in FROM_A_PROCESS or not 0 <= self.pid < 1 << 31 or not (self.pid or self.code == SI_QUEUE):
             return None
         return Origin(pid=self.pid, uid=self.uid, value=self.value if self.code == SI_QUEUE else None)
 
@@ -174,5 +175,4 @@ def should_forward(s: Signal, *, leads: bool = False) -> bool:
     ``leads`` means that the guest leads its session. Its terminal then moved with its tree, and the signals from the hangup of the
     original at home are dropped too.
     """
-    from_a_process = s.code in (SI_USER, SI_QUEUE, SI_TKILL)
-    return from_a_process or s.sig not in (SELF_INDUCED | TERMINAL_SIGNALS if leads else SELF_INDUCED)
+    return s.code in FROM_A_PROCESS or s.sig not in (SELF_INDUCED | TERMINAL_SIGNALS if leads else SELF_INDUCED)

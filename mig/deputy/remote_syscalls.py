@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from mig.kernel import cgroup, procfs
 from mig.kernel.cgroup import Cgroup
-from mig.kernel.ptrace import PTRACE_O_EXITKILL, Tracee
+from mig.kernel.ptrace import PTRACE_O_EXITKILL, WALL, Tracee
 
 PAGE, PROT_READ, PROT_WRITE, MAP_PRIVATE_ANONYMOUS = 4096, 1, 2, 0x22
 
@@ -28,8 +28,12 @@ def injecting(pid: int) -> Iterator[tuple[Tracee, int]]:
         with _thawed(threads[pid]) as scratch:
             yield threads[pid], scratch
     finally:
-        for t in threads.values():
-            t.detach()
+        for t in reversed(threads.values()):
+            try:
+                t.detach()
+            except ProcessLookupError:  # it was killed, and its parent cannot wait for it before its tracer has
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(t.tid, WALL)
 
 
 @contextlib.contextmanager

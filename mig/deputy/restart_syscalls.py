@@ -6,25 +6,37 @@ is recorded before the dump, and the thread is rewound to repeat it afterwards.
 
 This is exact for sleeps that report their remaining time (``rem``), waits without a timeout, and waits for an absolute time. A sleep or
 poll with a relative timeout and no ``rem`` restarts its full timeout, so it returns late.
+
+CRIU rewinds the other blocked calls itself. A rewound thread is not in its call, so a signal handler that runs first would not interrupt
+it, and ``pause`` would wait forever. Therefore such a thread gets the kernel's own restart code back.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import dataclasses
 import errno
+import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from mig.kernel import procfs
-from mig.kernel.ptrace import NO_SYSCALL, U64, Tracee
+from mig.kernel.libc import process_vm_readv
+from mig.kernel.ptrace import U64, Tracee, user_regs_struct
 
 NR_CLONE, NR_VFORK, NR_CLONE3 = 56, 58, 435
 CLONE_VFORK = 0x4000
-NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 202, 230
+NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP, NR_RESTART = 7, 35, 202, 230, 219
 TIMER_ABSTIME = 1
-FUTEX_WAIT = 0
+FUTEX_WAIT, FUTEX_WAIT_BITSET = 0, 9
 FUTEX_CMD_MASK = 0x7F  # without FUTEX_PRIVATE_FLAG and FUTEX_CLOCK_REALTIME
-EINTR = -errno.EINTR & U64
+EINTR, ERESTARTSYS, ERESTARTNOHAND = -errno.EINTR & U64, -512 & U64, -514 & U64
+_NEVER_RESTARTED = {NR_POLL, 23, 34, NR_NANOSLEEP, 69, 70, NR_CLOCK_NANOSLEEP, 270, 271}
+"""The calls that any handler interrupts: also select, pause, msgsnd, msgrcv, pselect6 and ppoll."""
+_RESTARTABLE = {0, 1, 2, 16, 19, 20, 40, 42, 43, 44, 45, 46, 47, 61, 72, 73, 247, 257, 275, 288, 299, 307}
+"""The calls that a handler without SA_RESTART interrupts: those that read, write, open, connect, accept, lock or wait for a child."""
+_SYSCALL = b"\x0f\x05"
 
 
 @dataclass(frozen=True)
@@ -48,8 +60,66 @@ def calls(threads: Iterable[tuple[int, int]]) -> list[Call]:
 
 
 def interrupted(waiting: Iterable[Call]) -> list[Call]:
-    """Return the calls that a CRIU dump would make fail with EINTR."""
-    return [c for c in waiting if _is_broken_by_criu(c.nr, c.args)]
+    """Return the calls that a CRIU dump would make fail with EINTR, or take out of the reach of a signal."""
+    named = (dataclasses.replace(c, nr=_resumed(c)) if c.nr == NR_RESTART else c for c in waiting)
+    return [c for c in named if _is_broken_by_criu(c.nr, c.args) or _restart_code(c.nr, c.args[1:4:2])]
+
+
+def _resumed(c: Call) -> int:
+    """Return the number of the call that a thread has resumed by restart_syscall(2) after a stop, or that one's if it is not certain.
+
+    The kernel does not tell it. But the arguments are still in their registers, and rarely fit more than one of the four calls.
+    """
+    a, b, third, fourth = c.args[:4]
+    ms, clock = ctypes.c_int(third).value, ctypes.c_int(a).value
+    fits = {
+        NR_POLL: b <= 1 << 20 and ms != 0 and third in (ms & U64, ms & 0xFFFFFFFF) and (not b or _read(c.tid, a, 8)),
+        NR_NANOSLEEP: _is_timespec(c.tid, a) and (not b or _read(c.tid, b, 16)),
+        NR_CLOCK_NANOSLEEP: a in (clock & U64, clock & 0xFFFFFFFF) and clock < 16 and not b & 0xFFFFFFFF and _is_timespec(c.tid, third),
+        NR_FUTEX: b < 512 and b & FUTEX_CMD_MASK in (FUTEX_WAIT, FUTEX_WAIT_BITSET) and _read(c.tid, a, 4) and _is_timespec(c.tid, fourth),
+    }
+    found = [nr for nr, is_possible in fits.items() if is_possible]
+    return found[0] if len(found) == 1 else NR_RESTART
+
+
+def _read(tid: int, address: int, size: int) -> bytes:
+    with contextlib.suppress(OSError):
+        return process_vm_readv(tid, address, size)
+    return b""
+
+
+def _is_timespec(tid: int, address: int) -> bool:
+    seconds, nanoseconds = struct.unpack("=qQ", _read(tid, address, 16) or b"\xff" * 16)
+    return bool(seconds >= 0 and nanoseconds < 10**9)
+
+
+def _restart_code(nr: int, futex: tuple[int, ...]) -> int:
+    """Return the code with which the kernel interrupts a blocked call, or 0. ``futex`` has its second and fourth argument."""
+    if nr == NR_FUTEX:
+        op, timeout = futex[0] & FUTEX_CMD_MASK, futex[1]
+        return ERESTARTSYS if op in (FUTEX_WAIT, FUTEX_WAIT_BITSET) and not timeout else ERESTARTNOHAND if op == FUTEX_WAIT_BITSET else 0
+    return ERESTARTNOHAND if nr in _NEVER_RESTARTED else ERESTARTSYS if nr in _RESTARTABLE else 0
+
+
+def _reenter(tid: int, regs: user_regs_struct) -> bool:
+    """Change the registers of a rewound thread to those of an interrupted call, and return whether that was possible."""
+    if not (code := _restart_code(regs.rax, (regs.rsi, regs.r10))) or _read(tid, regs.rip, 2) != _SYSCALL:
+        return False
+    regs.orig_rax, regs.rax, regs.rip = regs.rax, code, regs.rip + 2
+    return True
+
+
+def make_interruptible(tids: Iterable[int]) -> None:
+    """Put restored threads that are rewound back into their calls. They must be frozen, and CRIU must have detached."""
+    for tid in tids:
+        with contextlib.suppress(ProcessLookupError, ChildProcessError):
+            tracee = Tracee(tid, suspend_seccomp=False)
+            tracee.stop()
+            try:
+                if _reenter(tid, regs := tracee.getregs()):
+                    tracee.setregs(regs)
+            finally:
+                tracee.detach()
 
 
 def in_vfork(waiting: Iterable[Call]) -> int:
@@ -67,15 +137,14 @@ def _is_broken_by_criu(nr: int, args: tuple[int, ...]) -> bool:
     return nr in (NR_POLL, NR_NANOSLEEP)
 
 
-def again(call: Call, ax: int, ip: int) -> dict[str, int] | None:
-    """Return the register changes (in CRIU's names: ax, orig_ax, ip, di, dx) that make the thread repeat its call with the remaining
-    time.
+def again(call: Call, ax: int) -> dict[str, int] | None:
+    """Return the register changes (in CRIU's names: ax, orig_ax, di, dx) that make the thread repeat its call with the remaining time.
 
     Return None if the call did not fail with EINTR, in which case nothing may be changed.
     """
-    if ax & U64 != EINTR:
+    if ax & U64 != EINTR or not _is_broken_by_criu(call.nr, call.args):
         return None
-    regs = {"ax": call.nr, "orig_ax": NO_SYSCALL, "ip": ip - 2}  # back onto the two bytes of `syscall`
+    regs = {"ax": ERESTARTNOHAND, "orig_ax": call.nr}
     if call.nr == NR_NANOSLEEP and call.args[1]:
         regs["di"] = call.args[1]
     elif call.nr == NR_CLOCK_NANOSLEEP and call.args[3]:
@@ -107,8 +176,10 @@ def restart_and_thaw(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
 
 def _rewind(call: Call, tracee: Tracee) -> None:
     regs = tracee.getregs()
-    changes = again(call, regs.rax, regs.rip)
+    changes = again(call, regs.rax)
     if changes is not None:
         for name, value in changes.items():
             setattr(regs, name if name == "orig_ax" else "r" + name, value & U64)
+        tracee.setregs(regs)
+    elif regs.rax == regs.orig_rax == call.nr and _reenter(call.tid, regs):
         tracee.setregs(regs)

@@ -26,6 +26,7 @@ from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
 from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
 from mig.deputy import restart_syscalls, short_writes
+from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.client import prefetch
@@ -103,6 +104,7 @@ class SourceBase:
         """The link targets of the frozen tree's descriptors."""
         self._files: FileIdentities | None = None
         self.calls: list[restart_syscalls.Call] = []
+        self.signals = DumpedSignals()
         self.flocks: list[home_locks.Flock] = []
         self.inet: dict[int, inet.Inet] = {}
         """The tree's TCP and UDP sockets at the last scan, by inode."""
@@ -480,10 +482,10 @@ class SourceBase:
 
     def thaw(self) -> None:
         """Resume the tree, restarting the system calls that CRIU interrupted."""
-        if self.calls:
+        try:
+            self.signals.give_back()
+        finally:
             restart_syscalls.restart_and_thaw(self.calls, self.group.thaw)
-        else:
-            self.group.thaw()
 
     async def ship(self, rest: dict[int, bytes]) -> None:
         """Send the images to the destination, with the unread input ``rest`` and the state that CRIU does not save."""
@@ -532,6 +534,8 @@ class SourceBase:
 
     async def send_go(self) -> None:
         """Send GO and wait for the destination's RUNNING."""
+        if self.signals:
+            await asyncio.to_thread(self.signals.take)
         self.cpu_there = (await self.dest.go(self.unconfirmed)).cpu_ms / 1000
 
     async def ask_destination(self) -> str:

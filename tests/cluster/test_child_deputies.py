@@ -187,6 +187,8 @@ def test_a_child_is_signalled_while_its_memory_is_still_at_home(lab: Any) -> Non
         migrate(lab, s.pid, "n2", mode="post-copy")
         lab.wait_for(point.with_suffix(".hit").exists, "memory is on its way")
         kill(lab, f"-RTMIN {small}")
+        status = lab.path("n1", f"/proc/{small}/status")
+        lab.wait_for(lambda: "ShdPnd:\t0000000000000000" in status.read_text(), "the original has no signal that would absorb the next")
         kill(lab, f"-TERM {big}")
         point.unlink()
         assert s.ask(f"counters[{big}].wait()") == -15

@@ -102,7 +102,7 @@ def end_group(group: Cgroup) -> None:
 
 def owner(name: str) -> ProcessId | None:
     """Return the agent that owns the cgroup of held members with this name, or None for any other name."""
-    m = re.fullmatch(PREFIX + r"(\d+)-(\d+)", name)
+    m = re.fullmatch(PREFIX + r"(\d+)-(\d+)(?:-lent)?", name)  # see mig.deputy.remote_syscalls
     return ProcessId(int(m[1]), int(m[2]), pidfd.boot_id()) if m else None
 
 

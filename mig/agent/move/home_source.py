@@ -75,8 +75,6 @@ class HomeSource(SourceBase):
         self.captured = False
         self.seen: set[str] = set()
         self.converter: Helper | None = None
-        self.drop_signals = 0
-        """The mask of pending signals that travel in the images, which the deputy must not forward a second time."""
 
     async def do(self, step: Step) -> None:
         """Do one step of the plan."""
@@ -236,7 +234,7 @@ class HomeSource(SourceBase):
         if self.external_files:
             check_given(self.img)
         images.restart_interrupted(self.img, self.calls)
-        self.drop_signals = images.pending_signals(self.img, self.pid)
+        self.signals.read(self.img, {p: p for p in self.targets})
 
     async def meanwhile(self) -> None:
         """Do home's part while CRIU dumps. Most processes hold no lock, and then the file server need not be asked again after the dump."""

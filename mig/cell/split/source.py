@@ -68,7 +68,6 @@ class SplitSource(HostSource):
         self._converter: Helper | None = None
         self._link: tuple[socket.socket, int] | None = None
         """The connection for the reverse deputy's link, and its external ID."""
-        self._drop_signals = 0
 
     def orphans(self) -> list[int]:
         """Return no process: a descendant whose parent exits is no longer part of the subtree."""
@@ -178,7 +177,7 @@ class SplitSource(HostSource):
         await asyncio.to_thread(self._mark_offsets)
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
-        self._drop_signals = images.pending_signals(self.img, self.facts.pid)
+        self.signals.read(self.img, {self.pid: self.facts.pid})
 
     def _mark_offsets(self) -> None:
         with contextlib.ExitStack() as copies:
@@ -218,7 +217,8 @@ class SplitSource(HostSource):
         assert self._converter is not None and self._link is not None
         ids, routes = self._survey.ids, self._cut.pipes
         pipes = ",".join(f"{ids[key]},{fd},{_MODES[routes[key]]}" for key, fd in self._cut.relayed.items())
-        made = await self._converter.convert(self.pid, str(self.group.path), self._drop_signals, reverse=(self._survey.program, pipes))
+        drop = self.signals.left(self.pid)
+        made = await self._converter.convert(self.pid, str(self.group.path), drop, reverse=(self._survey.program, pipes))
         try:
             (key,) = (to for to in procfs.targets([self.pid])[self.pid].values() if to.startswith("socket:"))
         except (KeyError, ValueError):

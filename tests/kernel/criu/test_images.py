@@ -117,7 +117,7 @@ def test_a_thread_in_another_call_is_left_alone(start: Start) -> None:
 def test_pending_signals_are_found_in_both_queues(start: Start) -> None:
     g = start("pending")
     g.dump()
-    assert images.pending_signals(g.images, g.pid) == 1 << (signal.SIGUSR1 - 1) | 1 << (signal.SIGUSR2 - 1)
+    assert sorted(sig for sig, _ in images.pending_signals(g.images, g.pid)) == [signal.SIGUSR1, signal.SIGUSR2]
 
 
 def test_locks_are_read_and_written(start: Start) -> None:

@@ -16,7 +16,7 @@ from mig.criu.validate import Agreement, objections
 def test_all_who_read_images_get_to_their_end(tmp_path: Path) -> None:
     with warmup.images(str(tmp_path)) as img:
         images.for_every_criu(img)
-        assert images.carry_files(img) == [] and images.pending_signals(img, warmup.PID) == 0
+        assert images.carry_files(img) == [] and images.pending_signals(img, warmup.PID) == []
         MappedFiles().lead(img, same=True)
         assert objections(img, Agreement(frozenset({0}), frozenset({0}), frozenset({warmup.PID}))) == []
     assert not os.listdir(tmp_path)

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from mig.deputy import restart_syscalls
-from mig.deputy.restart_syscalls import Call
+from mig.deputy.restart_syscalls import ERESTARTNOHAND, Call
 from mig.kernel import procfs
-from mig.kernel.ptrace import NO_SYSCALL, U64
+from mig.kernel.ptrace import U64
 from tests.support.kernel.deputy_lab import NANOSLEEP, SLEEP, THREADS, Start, Target, built, criu_dump, slept, start
 from tests.support.waiting import until
 
@@ -123,8 +123,8 @@ def test_which_registers_change() -> None:
     eintr = -4 & U64
     sleep, no_rem = Call(1, 1, 35, (10, 20, 0, 0, 0, 0)), Call(1, 1, 35, (10, 0, 0, 0, 0, 0))
     clock, poll = Call(1, 1, 230, (1, 0, 10, 20, 0, 0)), Call(1, 1, 7, (1, 2, 3, 0, 0, 0))
-    assert restart_syscalls.again(sleep, eintr, 102) == {"ax": 35, "orig_ax": NO_SYSCALL, "ip": 100, "di": 20}
-    assert restart_syscalls.again(no_rem, eintr, 102) == {"ax": 35, "orig_ax": NO_SYSCALL, "ip": 100}
-    assert restart_syscalls.again(clock, eintr, 102) == {"ax": 230, "orig_ax": NO_SYSCALL, "ip": 100, "dx": 20}
-    assert restart_syscalls.again(poll, eintr, 102) == {"ax": 7, "orig_ax": NO_SYSCALL, "ip": 100}
-    assert restart_syscalls.again(poll, 0, 102) is None
+    assert restart_syscalls.again(sleep, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 35, "di": 20}
+    assert restart_syscalls.again(no_rem, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 35}
+    assert restart_syscalls.again(clock, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 230, "dx": 20}
+    assert restart_syscalls.again(poll, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 7}
+    assert restart_syscalls.again(poll, 0) is None

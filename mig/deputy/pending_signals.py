@@ -1,0 +1,95 @@
+"""Takes pending signals from a frozen original, and gives them back. All functions block, and raise ``OSError``.
+
+A signal that stays pending there would be forwarded although the guest has it from its images, or would absorb the next one of its kind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import signal
+import struct
+from collections.abc import Iterable, Mapping
+
+from mig.criu import images
+from mig.deputy import link
+from mig.deputy.remote_syscalls import injecting
+from mig.kernel import procfs
+from mig.kernel.libc import process_vm_readv, process_vm_writev
+from mig.kernel.ptrace import InjectedError
+
+log = logging.getLogger(__name__)
+
+_SIGINFO = struct.Struct("=iii4xiIQ96x")
+"""``siginfo_t``: si_signo, si_errno, si_code, si_pid, si_uid and si_value."""
+_UNCAUGHT = (signal.SIGKILL, signal.SIGSTOP)
+
+
+def pack(s: link.Signal) -> bytes:
+    """Return the ``siginfo_t`` of a signal."""
+    return _SIGINFO.pack(s.sig, s.error, s.code, s.pid, s.uid, s.value)
+
+
+def take(pid: int, masks: Iterable[int]) -> list[link.Signal]:
+    """Take one signal for each of ``masks``, until there is none."""
+    taken = []
+    with injecting(pid) as (thread, scratch):
+        for mask in masks:
+            process_vm_writev(pid, scratch, struct.pack("=Q16x", mask))  # and a timeout of zero
+            try:
+                thread.syscall("rt_sigtimedwait", scratch, scratch + 24, scratch + 8, 8)
+            except InjectedError as e:
+                if e.errno == errno.EAGAIN:
+                    break
+                raise
+            sig, error, code, sender, uid, value = _SIGINFO.unpack(process_vm_readv(pid, scratch + 24, _SIGINFO.size))
+            taken.append(link.Signal(sig, code, sender, uid, value, error))
+    return taken
+
+
+def _give_back(pid: int, signals: list[link.Signal]) -> None:
+    with injecting(pid) as (thread, scratch):
+        for s in signals:
+            process_vm_writev(pid, scratch, pack(s))
+            thread.syscall("rt_sigqueueinfo", procfs.inner(pid), s.sig, scratch)
+
+
+class DumpedSignals:
+    """The signals that are pending both in the images of a first move or split and in the originals."""
+
+    def __init__(self) -> None:
+        self._dumped: dict[int, list[tuple[int, int]]] = {}
+        self._taken: dict[int, list[link.Signal]] = {}
+
+    def read(self, img: str | os.PathLike[str], numbers: Mapping[int, int]) -> None:
+        """Read them from the images. ``numbers`` has each original's PID in the images."""
+        for pid, number in numbers.items():
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # a zombie
+                if (status := procfs.status(pid)).shd_pending | status.sig_pending:
+                    self._dumped[pid] = images.pending_signals(img, number)
+
+    def __bool__(self) -> bool:
+        return bool(self._dumped)
+
+    def take(self) -> None:
+        """Take those that a deputy would forward from the originals, before the guest runs and its peers send the next. Does not raise."""
+        for pid, dumped in self._dumped.items():
+            forwarded = [sig for sig, code in dumped if (code <= 0 or sig not in link.SELF_INDUCED) and sig not in _UNCAUGHT]
+            if forwarded:
+                try:
+                    self._taken[pid] = take(pid, [1 << (sig - 1) for sig in forwarded])
+                except OSError as e:
+                    log.warning("the pending signals of process %d stay in its original: %s", pid, e)
+
+    def give_back(self) -> None:
+        """Undo :meth:`take`, because the originals run on."""
+        while self._taken:
+            with contextlib.suppress(ProcessLookupError):
+                _give_back(*self._taken.popitem())
+
+    def left(self, pid: int) -> int:
+        """Return the mask (bit ``sig - 1``) of those that are still pending in the original ``pid``."""
+        signals = {sig for sig, _ in self._dumped.get(pid, ())} - {s.sig for s in self._taken.get(pid, ())}
+        return sum(1 << (sig - 1) for sig in signals)

@@ -1,0 +1,108 @@
+"""A blocked call goes on after a move or a checkpoint, unless a signal handler has run, and no signal is lost in a first move."""
+
+from __future__ import annotations
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import Faults
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.waiting import PATIENCE
+
+pytestmark = pytest.mark.thorough
+
+SETUP = """
+libc, handled = ctypes.CDLL(None), []
+signal.signal(signal.SIGUSR1, lambda *_: handled.append(1))
+r, w = os.pipe()
+hour, semaphore = (ctypes.c_long * 2)(3600, 0), ctypes.create_string_buffer(32)
+later = (ctypes.c_long * 2)(int(time.time()) + 3600, 0)
+def wait(call):
+    return call() != 0, len(handled)
+"""
+TIMED = {
+    "sleep": "libc.sleep(3600)", "nanosleep": "libc.nanosleep(hour, None)", "poll": "libc.poll((ctypes.c_int * 2)(r, 1), 1, 3600000)",
+    "sem_timedwait": "libc.sem_timedwait(semaphore, later)",
+}  # fmt: skip
+CALLS = {**TIMED, "pause": "libc.pause()", "read": "libc.read(r, semaphore, 1)"}
+
+
+def wait_for_state(lab: LabUnderTest, s: Servant, state: str) -> None:
+    """Wait until the servant has that state, and is in another call than the read of its input."""
+
+    def has_it() -> bool:
+        node, pid = next((("n2", r["host_pid"]) for r in lab.ask("n2", "guests", all=True)["guests"] if r["pid"] == s.pid), ("n1", s.pid))
+        call = lab.path(node, f"/proc/{pid}/syscall").read_text()
+        return not call.startswith(("0 0x0 ", "running", "-1")) and f"State:\t{state}" in lab.path(node, f"/proc/{pid}/status").read_text()
+
+    lab.wait_for(has_it, f"its state is {state}")
+
+
+def block(lab: LabUnderTest, s: Servant, call: str) -> None:
+    s.do(SETUP)
+    s.begin(f"wait(lambda: {call})")
+    wait_for_state(lab, s, "S")
+
+
+@pytest.mark.parametrize("call", TIMED)
+def test_a_wait_that_was_stopped_and_continued_survives_a_move(lab: LabUnderTest, call: str) -> None:
+    with servant(lab) as s:
+        block(lab, s, TIMED[call])
+        for sig, state in ((signal.SIGSTOP, "T"), (signal.SIGCONT, "S")):
+            lab.signal("n1", s.pid, sig)
+            wait_for_state(lab, s, state)
+        s.move("n2")
+        wait_for_state(lab, s, "S")
+        lab.signal("n1", s.pid, signal.SIGUSR1)
+        assert s.answer() == (True, 1)
+
+
+@pytest.mark.parametrize("call", ["sleep", "pause", "read"])
+def test_a_handler_interrupts_the_wait_of_a_job_that_was_moved_while_stopped(lab: LabUnderTest, call: str) -> None:
+    with servant(lab) as s:
+        block(lab, s, CALLS[call])
+        lab.signal("n1", s.pid, signal.SIGSTOP)
+        wait_for_state(lab, s, "T")
+        s.move("n2")
+        s.move("n3")
+        lab.run("n1", f"kill -USR1 {s.pid}; kill -CONT {s.pid}", 1000, check=True)  # as a shell's kill does
+        assert s.answer() == (True, 1)
+
+
+@pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])
+@pytest.mark.parametrize("call", ["sleep", "pause", "read"])
+def test_so_does_one_for_a_signal_during_the_freeze(lab: LabUnderTest, faults: Faults, call: str, arrives: bool) -> None:
+    with servant(lab) as s, ThreadPoolExecutor(1) as pool:
+        block(lab, s, CALLS[call])
+        faults.set("n1", "after_freeze", "hang")
+        if not arrives:
+            faults.set("n1", "before_commit", "fail")
+        move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=s.pid, to="n2")
+        lab.wait_for(lambda: faults.hit("n1", "after_freeze"), "it is frozen")
+        lab.signal("n1", s.pid, signal.SIGUSR1)
+        faults.clear("n1", "after_freeze")
+        assert (move.exception() is None) == arrives
+        assert s.answer() == (True, 1)
+
+
+@pytest.mark.parametrize("who", ["root", "child"])
+def test_real_time_signals_before_and_after_the_dump_all_arrive_in_order(lab: LabUnderTest, faults: Faults, who: str) -> None:
+    with servant(lab) as s, servant(lab) as sender, ThreadPoolExecutor(1) as pool:
+        s.do("signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN, signal.SIGRTMIN + 1]); r, w = os.pipe()")
+        s.do("def take(): signal.sigwait([35]); return [i.si_status for i in iter(lambda: signal.sigtimedwait([34], 0), None)]")
+        s.do("if not (child := os.fork()): os.write(w, bytes(take())); os._exit(0)")
+        pid = s.pid if who == "root" else s.ask("child")
+        sender.do(f"def send(values): [ctypes.CDLL(None).sigqueue({pid}, 34, ctypes.c_long(v)) for v in values]")
+        sender.do("send(range(3))")
+        faults.set("n1", "after_dump", "hang")
+        move = pool.submit(migrate, lab, s.pid, "n2")
+        lab.wait_for(lambda: faults.hit("n1", "after_dump"), "it is dumped")
+        sender.do("send(range(3, 100))")
+        faults.clear("n1", "after_dump")
+        move.result()
+        lab.wait_for(lambda: lab.run("n1", f"readlink /proc/{pid}/exe").stdout.endswith("/deputy\n"), "it has a deputy")
+        lab.signal("n1", pid, signal.SIGRTMIN + 1)
+        assert s.ask("take()" if who == "root" else "list(os.read(r, 999))") == list(range(100))
