@@ -312,6 +312,7 @@ class Agent:
             case home.Exit(status=status, positions=positions, unaware=unaware) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
                 self.resources.names.close()
+                self.resources.network.on_exit()
                 self.externals.unaware = unaware or {}
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
 

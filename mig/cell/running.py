@@ -85,7 +85,7 @@ class RunningKeeper(DestinationKeeper):
             await self.tell_agent(notice)
         await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
-        self.network.begin(self.tell_agent)
+        self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
         self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(lasting(self.relatives.run, 1.0))
@@ -136,6 +136,8 @@ class RunningKeeper(DestinationKeeper):
             return  # the guest has moved on; only the frozen original has exited
         if status is not None:
             await self.relatives.flush()
+            if self.network.bindings is not None:
+                self.network.bindings.look()  # for its warnings
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
             await self.proxies.finish()
@@ -250,7 +252,7 @@ class RunningKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies.order, self.guest):
+        for source in (self.positions, self.proxies.order, self.guest, self.network.bindings):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

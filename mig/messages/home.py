@@ -792,6 +792,8 @@ class PortsUsed(Message, op="ports used", by="the keeper"):
     """The port ranges in which the guest has any UDP socket."""
     groups: list[str] = field(default_factory=list)
     """The multicast groups that the guest has joined."""
+    locks: list[tuple[str, int]] = field(default_factory=list)
+    """Address and port of each TCP socket that is only bound, and excludes others."""
 
 
 @record(frozen=True, kw_only=True)

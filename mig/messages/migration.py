@@ -105,7 +105,7 @@ class Taken(Mapped):
     names: list[tuple[bytes, int, bool, int]] = field(default_factory=list)
     """Abstract unix socket names, each with the socket's type, whether it accepts connections or datagrams, and its inode."""
     ports: list[tuple[str, int]] = field(default_factory=list)
-    """Address and port of each TCP listener; ``::`` means IPv6 only."""
+    """Address and port of each TCP listener, and then of each socket that is only bound; ``::`` means IPv6 only."""
     datagrams: list[tuple[str, int]] = field(default_factory=list)
     """Address and port of each bound UDP socket."""
     objects: list[tuple[str, int, int]] = field(default_factory=list)

@@ -15,8 +15,9 @@ from mig.messages.home import PortsUsed
 from mig.messages.migration import HomesNetwork
 from mig.network import portset
 from mig.network.groups import Memberships
+from mig.network.home_names import MOST
 from mig.network.lease import Lease
-from mig.network.ports import ReservedPorts
+from mig.network.ports import Local, ReservedPorts
 from mig.network.rules import PROTOCOLS, Connection
 from mig.network.sender import Sender
 from mig.network.used_ports import Bound
@@ -30,11 +31,14 @@ _AT_ONCE = 8
 class GuestPorts:
     """The leased and reserved ports of one guest at its home.
 
-    Leases are files in ``directory``. ``root`` says whether the guest may have ports below 1024. ``tell`` reports a failure to the user.
+    Leases are files in ``directory``. ``root`` says whether the guest may have ports below 1024. ``tell`` reports a failure to the user,
+    and ``doubt`` one that puts the guest's result in doubt.
     """
 
-    def __init__(self, directory: Path, sender: Callable[[], Sender], root: bool, tell: Callable[[str], None]) -> None:
-        self._directory, self._root, self._tell = directory, root, tell
+    def __init__(
+        self, directory: Path, sender: Callable[[], Sender], root: bool, tell: Callable[[str], None], doubt: Callable[[str], None]
+    ) -> None:
+        self._directory, self._root, self._tell, self._doubt = directory, root, tell, doubt
         self.kept = ReservedPorts(sender)
         self._lease: Lease | None = None
         self._wanted = 0
@@ -44,6 +48,9 @@ class GuestPorts:
         self._missing: dict[Bound, float | None] = {}
         """The guest's bindings that home has not reserved yet, each with the time since which another program is known to hold it."""
         self._lost: set[Bound] = set()
+        self._locks: set[Local] = set()
+        """The TCP ports that the guest has only bound."""
+        self._refused: set[int] = set()
         self._private_ports: set[tuple[str, int]] = set()
         self._private_addresses: set[str] = set()
         """The ports and addresses that exist only inside the guest's cell; see :class:`HomesNetwork`."""
@@ -78,6 +85,8 @@ class GuestPorts:
         """
         self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
         self._groups.have(())
+        if at_home is not None:
+            self._unlock()
         if at_home is not None and self._lease is not None:
             self._wanted = 0
             self._lease.recall(0)
@@ -95,13 +104,33 @@ class GuestPorts:
         for protocol, port in sorted(self._private_ports):
             self._tell(f"another program has its {protocol.upper()} port {port}: only its own processes can reach it there")
 
+    def on_exit(self) -> None:
+        """Release the locks of the exited guest, and report the conflicts that are still open."""
+        self._unlock()
+        self._report_shared(set())
+        self._missing = {}
+
+    def _report_shared(self, still_bound: set[Bound]) -> None:
+        """Warn of each port that the guest has closed while another program had it, too soon to be aborted."""
+        for protocol, port in sorted({(p[0], p[2]) for p, since in self._missing.items() if since is not None and p not in still_bound}):
+            what = f"a program at home or another guest had its {protocol.upper()} port {port} too"
+            self._tell(f"{what}: clients reached that one, and the two did not exclude each other. Start it again with another port")
+
+    def _unlock(self) -> None:
+        """Release the ports that the guest had only bound, because it has exited or holds them at home itself."""
+        self._locks = set()
+        self.kept.lock(())
+
     def reported(self, report: PortsUsed) -> None:
         """Note a report for the next :meth:`review`."""
         self._unread, self._wanted = report, report.wanted
         self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
         self._bound = {p for p in self._bound if (p[0], p[2]) not in self._private_ports and p[1] not in self._private_addresses}
+        self._locks = {(a, port) for a, port in report.locks[:MOST] if (self._root or port >= 1024) and 0 < port < 1 << 16}
+        self._locks = {p for p in self._locks if ("tcp", p[1]) not in self._private_ports}
         self._groups.have(report.groups)
         self._lost &= self._bound
+        self._report_shared(self._bound)
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
     def review(self, *, release: bool, keep: bool) -> None:
@@ -117,6 +146,10 @@ class GuestPorts:
             if release and portset.of(report.pool) == self._lease.lent:
                 self._lease.release(busy["tcp"] | busy["udp"])
         self.adjust()
+        for port in {port for _, port in self.kept.lock(self._locks)} - self._refused:
+            self._refused.add(port)
+            what = f"it has bound TCP port {port}, and so has a program at home or another guest"
+            self._doubt(f"{what}: the two did not exclude each other; run it at home (mosrun -h)")
         if keep:
             self._keep_missing()
 

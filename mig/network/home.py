@@ -68,8 +68,8 @@ class Owner(Protocol):
     def network_failed(self, reason: str) -> None:
         """Report a network failure of the guest to its user."""
 
-    def packets_lost(self, reason: str) -> None:
-        """Report that datagrams for the guest were dropped, which puts its result in doubt."""
+    def result_in_doubt(self, reason: str) -> None:
+        """Report a failure that puts the guest's result in doubt, such as dropped datagrams."""
 
 
 @dataclass(frozen=True)
@@ -102,8 +102,9 @@ class HomeNetwork:
         self._lent: HomesNetwork | None = None
         self._wires: Wiring | None = None
         self._changes: addresses.Changes | None = None
-        self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed)
+        self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed, owner.result_in_doubt)
         self._kept = self._ports.kept
+        self._others = home_names.Poller(self._kept.own)
         self._oversized = oversized.Collector(owner.deliver)
         self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
         """The leased, the reserved and the shared ports, as they are currently in the packet rules."""
@@ -186,7 +187,7 @@ class HomeNetwork:
 
     def in_use(self) -> Taken:
         """Return the abstract socket names and the ports that other programs use at home."""
-        return home_names.now(self._kept.ports)
+        return self._others.now()
 
     def _as_it_is(self) -> HomesNetwork:
         assert self._routes is not None
@@ -242,6 +243,10 @@ class HomeNetwork:
             if not self._gated:
                 self._ports.review(release=not self._offered, keep=self._epoch > 0)
                 self._sync()
+
+    def on_exit(self) -> None:
+        """Release the ports that may be locks, before the guest's parent can start the next program."""
+        self._ports.on_exit()
 
     def wants(self, epoch: int, count: int) -> None:
         """Handle a cell's request for ``count`` ephemeral ports. The cell gets a reply even if no port is free."""
@@ -506,7 +511,7 @@ class HomeNetwork:
         queue.release(verdict, replace)
         if lost:
             why = "a firewall chain at home was removed while they waited for its move"
-            self._owner.packets_lost(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
+            self._owner.result_in_doubt(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
 
     def _keep_ports(self) -> None:
         """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections

@@ -6,14 +6,14 @@ import contextlib
 import errno
 import logging
 import socket
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from typing import NamedTuple
 
 from mig.network import sockets
 from mig.network.queue import Packet
 from mig.network.rules import of_port
 from mig.network.sender import Sender
-from mig.network.used_ports import Bound
+from mig.network.used_ports import Bound, bind_tcp
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +66,8 @@ class ReservedPorts:
         """The socket mark by which the packet rules recognize the placeholders."""
         self._all: dict[Endpoint, socket.socket] = {}
         self._freed: list[Endpoint] = []
+        self._locks: dict[Local, socket.socket] = {}
+        """The TCP ports that the guest has only bound, unless it has another placeholder there."""
 
     def __len__(self) -> int:
         return len(self._all)
@@ -102,6 +104,8 @@ class ReservedPorts:
         if place in self._all:
             return
         tcp, v6 = place.protocol == "tcp", ":" in place.address[0]
+        for local in [local for local in self._locks if tcp and local[1] == place.address[1]]:
+            self._locks.pop(local).close()
         kind = socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM, 0
         s = self._sender().sockets(kind)[0] if place.listens or not tcp else socket.socket(*kind)
         try:
@@ -117,6 +121,22 @@ class ReservedPorts:
             s.close()
             raise
         self._keep(place, s)
+
+    def lock(self, wanted: Collection[Local]) -> list[Local]:
+        """Reserve exactly these TCP ports that the guest has only bound. Return those that another program has."""
+        for local in self._locks.keys() - wanted:
+            self._locks.pop(local).close()
+        kept, refused = {p.address[1] for p in self._all if p.protocol == "tcp"} if wanted else (), []
+        for local in (local for local in wanted if local not in self._locks and local[1] not in kept):
+            try:
+                self._locks[local] = _lock(*local)
+            except OSError as e:
+                refused += [local] * (e.errno == errno.EADDRINUSE)
+        return refused
+
+    def own(self, protocol: str) -> set[int]:
+        """Return the ports of all placeholders."""
+        return {p.address[1] for p in self._all if p.protocol == protocol} | {port for _, port in self._locks if protocol == "tcp"}
 
     def release(self, busy: dict[str, int]) -> None:
         """Release the ports that the guest has closed. ``busy`` is the bit set of those that it uses, by protocol."""
@@ -209,7 +229,14 @@ class ReservedPorts:
         for s in self._all.values():
             s.close()
         self._all.clear()
+        self.lock(())
         self._freed = []
+
+
+def _lock(address: str, port: int) -> socket.socket:
+    with contextlib.suppress(OSError):
+        return bind_tcp(address, port, reuse=False)
+    return bind_tcp(address, port, reuse=True)  # connections in TIME_WAIT are no conflict
 
 
 def _receives(place: Endpoint) -> bool:

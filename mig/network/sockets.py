@@ -118,6 +118,22 @@ def plain_address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[st
     return (host[len(_MAPPED) :] if host.startswith(_MAPPED) else host), name[1]
 
 
+def held_ports(fd: int) -> list[tuple[str, int]]:
+    """Return the endpoints that a socket keeps others from binding, if it is a TCP socket that is only bound. ``::`` means IPv6 only."""
+    s = socket.socket(fileno=fd)
+    try:
+        if s.family not in (socket.AF_INET, socket.AF_INET6) or s.getsockopt(socket.SOL_SOCKET, _SO_PROTOCOL) != socket.IPPROTO_TCP:
+            return []
+        address, port = plain_address(s.getsockname())
+        is_shared = s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR) or s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT)
+        if is_shared or not port or last_peer(s) or s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != CLOSE:
+            return []
+        is_dual = address == "::" and not s.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+        return [(address, port), *[("0.0.0.0", port)] * is_dual]
+    finally:
+        s.detach()
+
+
 def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
     """Return the TCP and UDP sockets of these processes, by inode. The caller closes them."""
     return among(procfs.targets(pids), {})

@@ -13,7 +13,7 @@ Bound = tuple[str, str, int]
 """Protocol, address and port.  ``::`` stands for IPv6 only: a socket for both families is listed with ``0.0.0.0`` too."""
 
 _BY_FAMILY, _DESTROY, _V6ONLY = 20, 21, 11
-_TIME_WAIT, _UNCONNECTED, _LISTEN = 1 << 6, 1 << 7, 1 << 10
+_TIME_WAIT, _UNCONNECTED, _LISTEN, _BOUND_INACTIVE = 1 << 6, 1 << 7, 1 << 10, 1 << 13
 _ANY = 0x1FFE
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
@@ -58,6 +58,10 @@ class PortUsage:
         states = _LISTEN if protocol == "tcp" else _ANY if connected else _UNCONNECTED
         return {place for m in self._sockets(protocol, states) for place in bound_addresses(protocol, m)}
 
+    def only_bound(self) -> dict[Bound, int]:
+        """Return the endpoints of TCP sockets that neither listen nor are connected, each with its inode. Empty before Linux 6.8."""
+        return {place: _inode(m) for m in self._sockets("tcp", _BOUND_INACTIVE) for place in bound_addresses("tcp", m)}
+
     def connections(self) -> list[int]:
         """The local port of each TCP connection that is not in TIME_WAIT.  The kernel walks its whole table, which takes milliseconds."""
         return [_port(m) for m in self._sockets("tcp", _ANY & ~_LISTEN) if not 1 << m[1] & _TIME_WAIT]
@@ -73,6 +77,20 @@ class PortUsage:
     def close(self) -> None:
         """Close the netlink socket; idempotent."""
         self._link.close()
+
+
+def bind_tcp(address: str, port: int, *, reuse: bool) -> socket.socket:
+    """Return a bound TCP socket, with SO_REUSEADDR if ``reuse``. An IPv6 socket is for that family only. Raises ``OSError``."""
+    s = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    try:
+        s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
+        if ":" in address:
+            s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        s.bind((address, port))
+    except OSError:
+        s.close()
+        raise
+    return s
 
 
 def counts(pid: int) -> tuple[int, int]:

@@ -63,3 +63,12 @@ def test_a_name_that_both_have_bound_fails_the_guest(lab: Any) -> None:
         assert at_home.ask("lock('both')") and guest.ask("lock('both')")
         lab.wait_for(lambda: any("@both" in e["error"] for e in lab.events("n1", kind="error", pid=guest.pid)), "its user is told")
         assert guest.end() == os.EX_IOERR and "@both" in guest.last_words()
+
+
+@pytest.mark.parametrize(("name", "warns"), [("'\\0brief'", True), ("''", False), ("f'/tmp/brief-{os.getpid()}-{i}'", False)])
+def test_a_name_that_is_gone_before_home_has_it_is_reported_unless_it_is_autobound_or_a_file(lab: Any, name: str, warns: bool) -> None:
+    with servant(lab) as guest:
+        guest.move("n2")
+        guest.do(f"for i in range(50):\n with socket.socket(socket.AF_UNIX) as s: s.bind({name})")
+        guest.do("os.system(f'rm -f /tmp/brief-{os.getpid()}-*')")
+        assert guest.end() == 0 and ("for too short a time to reserve it" in guest.last_words()) == warns

@@ -59,7 +59,7 @@ class NetworkLink:
         self._guest.emit("network", "failed", reason=reason)
         self._warn(reason, False)
 
-    def packets_lost(self, reason: str) -> None:
+    def result_in_doubt(self, reason: str) -> None:
         self.network_failed(reason)
         self._warn(reason, True)
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
+from mig.cell.resources.local_calls import NOT_CRIU
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
@@ -26,8 +27,6 @@ _OPENS = ("openat", "open")
 _IS_PROC = 'filename.ustring == "/proc" || filename.ustring == "/proc/"'
 _ENTRIES = {**dict.fromkeys(_OPENS, _IS_PROC), "chdir": 'filename.ustring ~ "/proc*" || filename.ustring == "proc"'}
 """The calls that make /proc the start of relative paths."""
-_NOT_CRIU = 'comm != "ld.so"'
-"""CRIU runs in the guest's cgroup, under the name of its loader, and works in /proc."""
 _SOCKET_TABLES = " || ".join(f'filename.ustring ~ "/proc*/net/{name}"' for name in ("tcp", "tcp6", "udp", "udp6", "unix"))
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
@@ -44,9 +43,9 @@ class _Lookups:
         self._counters = self._open()
 
     def _open(self) -> list[tuple[str, Counter]]:
-        wanted = [("entry", call, f"({condition}) && {_NOT_CRIU}") for call, condition in _ENTRIES.items()]
+        wanted = [("entry", call, f"({condition}) && {NOT_CRIU}") for call, condition in _ENTRIES.items()]
         for kind, build in (("absolute", foreign_path), ("relative", foreign_name)):
-            conditions = {argument: f"{build(self._own, argument)} && {_NOT_CRIU}" for argument in set(_LOOKUPS.values())}
+            conditions = {argument: f"{build(self._own, argument)} && {NOT_CRIU}" for argument in set(_LOOKUPS.values())}
             wanted += [(kind, call, conditions[argument]) for call, argument in _LOOKUPS.items()]
         with contextlib.ExitStack() as stack:
             made = ((kind, Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup)) for kind, call, condition in wanted)

@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
+NOT_CRIU = 'comm != "ld.so"'
+"""The filter that omits CRIU, which runs in the guest's cgroup under the name of its loader."""
 _MAX_APPENDS = 16
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""

@@ -4,31 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from mig import losses, timeouts
+from mig.cell.resources.bindings import BindCalls, Bindings
 from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
-from mig.messages.home import AbstractNames
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, oversized, sockets, used_ports
 from mig.network.cell_rules import CellRules
-from mig.tasks import all_of, beat, lasting
+from mig.tasks import all_of, lasting
 from mig.trust import links
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.2
 """Seconds between checks for a bound socket."""
-_SHARE = 0.005
-"""The most of a CPU that the checks for abstract names may use."""
 _RETRY_S = 1.0
 _STALLED_S = 60.0
 """Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
@@ -53,7 +49,7 @@ class CellNetwork:
         self._tunnel = 0
         self._inside: CellRules | None = None
         self._ports: CellPorts | None = None
-        self._tell: Tell | None = None
+        self.bindings: Bindings | None = None
         self._joined = False
         self._joining = asyncio.Lock()
         self.stall_reason = ""
@@ -85,31 +81,20 @@ class CellNetwork:
             links.pause(self._tunnel, False)
             self._joined = True
 
-    def begin(self, tell: Tell) -> None:
-        """Start tracking the ports of the running guest. ``tell`` sends a message to home."""
-        self._tell = tell
+    def begin(self, tell: Tell, calls: BindCalls | None, pids: Callable[[], list[int]], *, has_sockets: bool) -> None:
+        """Start tracking the ports of the running guest. ``tell`` sends a message to home; the rest is for :class:`Bindings`."""
         if self._lent is not None:
-            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, tell)
+            self.bindings = Bindings(self.placeholders, calls, pids, has_sockets=has_sockets)
+            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, self.bindings, tell)
 
     async def watch(self) -> None:
         """Join home when the guest uses its network, and keep home informed of its ports and abstract socket names."""
-        if self._ports is None or self._lent is None or self._tell is None:
+        if self._ports is None or self._lent is None:
             return
         if not self._lent.pool:  # a home of version 0.1 has fixed ports
             await self._first_use()
             return
-        await all_of(lasting(self._ports.report), self._supply(self._ports), lasting(partial(self._report_names, self._tell)))
-
-    async def _report_names(self, tell: Tell) -> None:
-        reported: list[tuple[bytes, int]] = []
-        while True:
-            began = time.thread_time()
-            names = self.placeholders.guests_names()
-            spent_s = time.thread_time() - began
-            if names != reported:
-                await tell(AbstractNames(names=names))
-                reported = names
-            await beat(_POLL_S * math.ceil(max(spent_s / _SHARE / _POLL_S, 1)))
+        await all_of(lasting(self._ports.report), self._supply(self._ports))
 
     async def _supply(self, ports: CellPorts) -> None:
         await self._first_use()

@@ -69,10 +69,12 @@ class Placeholders:
         self.datagrams.update(os.fstat(s.fileno()).st_ino for place, s in self._ports.items() if place[0] == socket.SOCK_DGRAM)
         return len(self.names) + len(self._ports) == len(names) + len(places)
 
-    def guests_names(self) -> list[tuple[bytes, int]]:
-        """Return the abstract names in the cell that are not placeholders, each with its socket type."""
-        found = {(name, kind) for name, kind, _, _ in abstract(self._pid)} if self._pid else set()
-        return sorted(found - {(n.name, n.kind) for n in self.names})[:MOST]
+    def guests_names(self) -> tuple[list[tuple[bytes, int]], set[int]]:
+        """Return the abstract names that the guest holds, each with its socket type, and the inodes of all its sockets that have one."""
+        held, named = abstract(self._pid) if self._pid else ([], {})
+        homes = {n.name for n in self.names}
+        found = {(name, kind) for name, kind, _, _ in held} - {(n.name, n.kind) for n in self.names}
+        return sorted(found)[:MOST], {inode for inode, name in named.items() if name not in homes or any(name == n for n, _ in found)}
 
     def close(self) -> None:
         """Close all placeholders. Idempotent."""

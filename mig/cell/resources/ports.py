@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Container
 from pathlib import Path
 
 from mig import timeouts
+from mig.cell.resources.bindings import Bindings
 from mig.kernel import netlink
 from mig.messages import home
 from mig.messages.message import Message
@@ -29,6 +30,8 @@ Tell = Callable[[Message], Awaitable[object]]
 
 _POLL_S, _RECOUNT_S, _SHARE = 0.2, 1.0, 0.01
 """Seconds between polls of listening sockets, seconds between connection counts, and the CPU share above which both slow down."""
+_BUSY_SHARE = 0.05
+"""The CPU share for a guest that binds sockets all the time."""
 _EVERY = 16
 """One in this many SYNs is held until the keeper has checked that enough ports are left."""
 _TIME_WAIT_S = 60.0
@@ -44,8 +47,10 @@ def wanted(used: int, *, connecting: bool) -> int:
 class CellPorts:
     """Port accounting for the cell whose PID 1 is ``pid``. ``ignore`` has the inodes of the keeper's own sockets. Raises ``OSError``."""
 
-    def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], tell: Tell) -> None:
-        self._pid, self._lent, self._tell = pid, lent, tell
+    def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], bindings: Bindings, tell: Tell) -> None:
+        self._pid, self._lent, self._bindings, self._tell = pid, lent, bindings, tell
+        self._names: list[tuple[bytes, int]] = []
+        self._locks: list[tuple[str, int]] = []
         self._census = PortUsage(pid, ignore)
         self._pool = portset.of(lent.pool)
         self._parts = contextlib.ExitStack()
@@ -78,23 +83,28 @@ class CellPorts:
         return found
 
     async def report(self) -> None:
-        """Report every change in the guest's port usage to home. Never returns."""
+        """Report every change in the guest's ports and abstract socket names to home. Never returns."""
         while True:
             began = time.thread_time()
             self._limit_time_wait()
-            news = self._news()
-            pause = max(_POLL_S, (time.thread_time() - began) / _SHARE if news is None else 0)
+            self._bindings.look()
+            news, spent_s = self._news(), time.thread_time() - began
+            if self._bindings.names != self._names:
+                self._names = self._bindings.names
+                await self._tell(home.AbstractNames(names=self._names))
             if news is not None:
-                self._recount = time.monotonic() + max(_RECOUNT_S, (time.thread_time() - began) / _SHARE)
+                self._recount = time.monotonic() + max(_RECOUNT_S, spent_s / _SHARE)
                 await self._tell(news)
-            await asyncio.sleep(pause)
+            await asyncio.sleep(rest := min(_POLL_S, spent_s / _BUSY_SHARE))
+            await self._bindings.wait(max(_POLL_S, spent_s / _SHARE if news is None else 0) - rest)
 
     def _news(self) -> home.PortsUsed | None:
         counts = tcp, udp = used_ports.counts(self._pid)
         datagrams = self._census.bound("udp", connected=True) if udp else set()
         bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
         joined = groups.joined(self._pid) if udp else []
-        self._dirty, self._groups = self._dirty or joined != self._groups, joined
+        locks = [place for place in self._bindings.ports if not self._pool >> place[1] & 1]
+        self._dirty, self._groups, self._locks = self._dirty or (joined, locks) != (self._groups, self._locks), joined, locks
         connecting = bool(self._samples) and time.monotonic() < self._samples[-1] + _RECOUNT_S
         stale = counts != self._counted or self._lingering or self._wanted > wanted(max(counts), connecting=connecting)
         if not self._dirty and bound == self._bound and not (stale and time.monotonic() >= self._recount):
@@ -107,7 +117,7 @@ class CellPorts:
         self._dirty, self._bound, self._counted, self._foreign = False, bound, counts, max(0, tcp - own)
         self._wanted = wanted(max(own, 2 * sum(self._pool >> p[2] & 1 for p in datagrams)), connecting=connecting)
         return home.PortsUsed(
-            pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound), groups=joined,
+            pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound), groups=joined, locks=locks,
             tcp=portset.ranges(portset.of_ports(ports | {p for protocol, _, p in bound if protocol == "tcp"})),
             udp=portset.ranges(portset.of_ports(p for _, _, p in datagrams)),
         )  # fmt: skip

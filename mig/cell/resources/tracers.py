@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
 from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
+from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.local_calls import StaleOffsets
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -27,6 +29,7 @@ class Tracers:
         self.stale_offsets = StaleOffsets()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
+        self.binds: BindCalls | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
 
@@ -45,6 +48,8 @@ class Tracers:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
             self._calls.watch_files(cgroup, prepared.device)
+            with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
+                self.binds = BindCalls(cgroup)
             self.watches = WatchMonitor(cgroup, prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files) if facts.shared_files else None
 
@@ -62,6 +67,7 @@ class Tracers:
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
-        for tracer in (self._calls, self.reuseport_programs, self.probes, self.watches, self.offset_queries, self.stale_offsets):
+        optional = self.reuseport_programs, self.probes, self.binds, self.watches, self.offset_queries
+        for tracer in (self._calls, *optional, self.stale_offsets):
             if tracer is not None:
                 tracer.close()

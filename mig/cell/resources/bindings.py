@@ -1,0 +1,150 @@
+"""Finds the abstract unix socket names, and the TCP ports without a listener, that a guest has bound. Programs use both as locks.
+
+The tracepoints of bind(2) tell when to look, but not the address. So a name that is gone by then can only cause a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from mig.cell.resources import local_calls
+from mig.cell.resources.placeholders import Placeholders
+from mig.kernel import libc, procfs
+from mig.kernel.tracepoints import Recorder, Sample
+from mig.network import sockets
+from mig.network.home_names import MOST
+
+_INET_SIZES = (16, 28)
+_OTHER_SIZES = (2, 12, 20, 88)
+"""The sizes of the addresses of autobind, netlink, packet sockets and AF_ALG."""
+_MOST_UNIX_SIZE = 110
+_LOCAL_NS = 60_000
+"""A bind that takes longer has created a socket file at home."""
+_SETTLED_NS = 20_000_000
+"""The age at which a socket is inspected. That keeps it open for a moment, which would disturb a program that only probes for a port."""
+_MISSED = (
+    "it has bound a unix socket name for too short a time to reserve it at home, so it excluded no program there; "
+    "if it is a lock, run it at home (mosrun -h)"
+)
+
+
+class BindCalls:
+    """The calls of bind(2) in ``cgroup``. Create it before the guest runs. The constructor raises like a :class:`Recorder`."""
+
+    def __init__(self, cgroup: Path) -> None:
+        with contextlib.ExitStack() as stack:
+            self._entries = Recorder("syscalls/sys_enter_bind", local_calls.NOT_CRIU, ["fd", "addrlen"], cgroup=str(cgroup), pages=4)
+            stack.callback(self._entries.close)
+            self._exits = Recorder("syscalls/sys_exit_bind", local_calls.NOT_CRIU, ["ret"], cgroup=str(cgroup), pages=4, wakes=True)
+            stack.pop_all()
+        self._read_ns = 0
+        self._unfinished: dict[int, Sample] = {}
+
+    async def wait(self, timeout: float) -> None:
+        """Wait until a call has returned that :meth:`take` has not seen, or for ``timeout`` seconds."""
+        await local_calls.wait_for_hit(self._exits, self._read_ns, timeout)
+
+    def take(self) -> Iterator[tuple[Sample, int]]:
+        """Yield the entry of each call that has succeeded since the last time, with its duration in nanoseconds."""
+        exits = list(self._exits.read(self._read_ns))
+        until_ns = max((sample.time_ns + 1 for sample in exits), default=self._read_ns)
+        entries = [sample for sample in self._entries.read(self._read_ns) if sample.time_ns < until_ns]
+        self._read_ns = until_ns
+        for sample in sorted(entries + exits):
+            if len(sample.values) > 1:
+                self._unfinished[sample.pid] = sample
+            elif (entry := self._unfinished.pop(sample.pid, None)) is not None and not sample.values[0]:
+                yield entry, sample.time_ns - entry.time_ns
+
+    def close(self) -> None:
+        """Stop recording. Idempotent."""
+        self._entries.close()
+        self._exits.close()
+
+
+class Bindings:
+    """The locks of the guest whose host PIDs ``pids`` returns. Without ``calls`` the names are polled, and no new ports are found."""
+
+    def __init__(self, placeholders: Placeholders, calls: BindCalls | None, pids: Callable[[], list[int]], *, has_sockets: bool) -> None:
+        self._placeholders, self._calls, self._pids = placeholders, calls, pids
+        self.names: list[tuple[bytes, int]] = []
+        self.warnings: list[str] = []
+        self._named: set[int] = set()
+        """The inodes of the sockets that had an abstract name after the last bind."""
+        self._early = 0
+        """How many of those may have been bound after the calls were read."""
+        self._is_first, self._has_sockets, self._has_warned = True, has_sockets, False
+        self._young: list[Sample] = []
+        self._ports: dict[str, tuple[int, int, list[tuple[str, int]]]] = {}
+        """A process and descriptor, and the endpoints, of each socket that holds a port, by its link in /proc."""
+
+    @property
+    def ports(self) -> list[tuple[str, int]]:
+        """The endpoints of the TCP sockets that were found bound exclusively, but neither listening nor connected."""
+        return sorted(place for _, _, places in self._ports.values() for place in places)[:MOST]
+
+    async def wait(self, timeout: float) -> None:
+        """Wait until there may be something new, at most ``timeout`` seconds."""
+        if self._calls is None:
+            await asyncio.sleep(timeout)
+        else:
+            await self._calls.wait(min(timeout, _SETTLED_NS / 1e9) if self._young else timeout)
+
+    def look(self) -> None:
+        """Update :attr:`names`, :attr:`ports` and :attr:`warnings`."""
+        calls = list(self._calls.take()) if self._calls is not None else []
+        may_be_unix = [(size, ns) for entry, ns in calls if (size := entry.values[1]) <= _MOST_UNIX_SIZE]
+        if may_be_unix or self.names or self._is_first or self._calls is None:
+            self.names, named = self._placeholders.guests_names()
+            if may_be_unix:
+                self._check_missed(sum(size not in (*_INET_SIZES, *_OTHER_SIZES) and ns < _LOCAL_NS for size, ns in may_be_unix), named)
+        now = time.monotonic_ns()
+        self._young += [entry._replace(time_ns=now) for entry, _ in calls if entry.values[1] >= min(_INET_SIZES)]
+        due = {(entry.pid, entry.values[0]) for entry in self._young if entry.time_ns <= now - _SETTLED_NS}
+        self._young = [entry for entry in self._young if entry.time_ns > now - _SETTLED_NS]
+        due -= {(entry.pid, entry.values[0]) for entry in self._young}
+        if self._is_first and self._has_sockets:
+            due |= {(pid, fd) for pid, its in procfs.targets(self._pids()).items() for fd, to in its.items() if to.startswith("socket:")}
+        self._is_first = False
+        self._forget_closed()
+        for pid, fd in due:
+            self._inspect(pid, fd)
+
+    def _check_missed(self, binds: int, named: set[int]) -> None:
+        """Warn if more names were bound than have appeared or gone. One that has gone was still reserved, and may have been bound again."""
+        changes, self._named = len(named ^ self._named), named
+        if binds > changes + self._early and not self._has_warned:
+            self._has_warned = True
+            self.warnings.append(_MISSED)
+        self._early = max(0, min(changes, changes + self._early - binds))
+
+    def _inspect(self, pid: int, fd: int) -> None:
+        try:
+            copy = libc.pidfd_getfd(pid, fd)
+        except OSError:  # it is closed
+            return
+        try:
+            link = os.readlink(f"/proc/self/fd/{copy}")
+            if link.startswith("socket:") and (places := sockets.held_ports(copy)):
+                self._ports[link] = pid, fd, places
+        finally:
+            os.close(copy)
+
+    def _forget_closed(self) -> None:
+        if moved := {link for link, (pid, fd, _) in self._ports.items() if _link(pid, fd) != link}:
+            holders = {to: (pid, fd) for pid, its in procfs.targets(self._pids()).items() for fd, to in its.items() if to in moved}
+            for link in moved:
+                _, _, places = self._ports.pop(link)
+                if link in holders:
+                    self._ports[link] = *holders[link], places
+
+
+def _link(pid: int, fd: int) -> str:
+    with contextlib.suppress(OSError):
+        return os.readlink(f"/proc/{pid}/fd/{fd}")
+    return ""
