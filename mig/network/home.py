@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
-from mig import paths
+from mig import losses, paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
 from mig.messages.home import PortsUsed, Stored
@@ -511,7 +511,8 @@ class HomeNetwork:
         queue.release(verdict, replace)
         if lost:
             why = "a firewall chain at home was removed while they waited for its move"
-            self._owner.result_in_doubt(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
+            ports = ", ".join(map(str, sorted(set(lost))))
+            self._owner.result_in_doubt(f"{len(lost)} UDP packet(s) for port {ports} are lost: {why}; {losses.RUN_AGAIN}")
 
     def _keep_ports(self) -> None:
         """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections
