@@ -16,7 +16,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from mig import paths, progress, standby, timeouts, wire
-from mig.errors import MoveFailed
+from mig.errors import BadInput, MoveFailed
+from mig.kernel import procfs
 from mig.kernel.fullio import write_all
 from mig.messages.migration import KeepersRequest
 from mig.messages.standby import Wake
@@ -64,7 +65,7 @@ class Spawner:
 
     async def agent(self, pid: int, tell: Tell = nothing, key: str = "") -> Link:
         """Return the connection to the agent of process ``pid``, starting one if needed. Raises :class:`MoveFailed` if it does not
-        start.
+        start, and :class:`BadInput` if the process has exited.
 
         ``tell`` is as in :meth:`ready`. ``key``: see :func:`mig.standby.agent_key`.
         """
@@ -77,6 +78,8 @@ class Spawner:
         with contextlib.suppress(TimeoutError):
             if link := await progress.of(self._wait_for_agent(pid, child), lambda: progress.used(child), timeouts.HELPER()):
                 return link
+        if procfs.state(pid) in (None, "Z"):
+            raise BadInput(f"process {pid} has exited")
         raise MoveFailed(
             f"the home agent of process {pid} did not start; the process was not touched",
             reasons=_tail(logfile),
