@@ -64,6 +64,10 @@ class CheckpointSource(HostSource):
                 await self._unless_aborted(self.precopy())
                 if self.rounds:
                     self.facts = await self._look()  # the pre-copy may have taken long
+            case Step.DUMP:
+                self.guest.warnings += self.guest.waits.on_freeze(self.calls)
+                await super().do(step)
+                self.guest.waits.on_dump()
             case Step.DRAIN:
                 self.facts.compares = await asyncio.to_thread(device_users.reasons, self.targets, hdf5=False)
                 ended = self.proxies.ended()

@@ -10,6 +10,7 @@ import signal
 import time
 
 from mig.cell.namespaces.cell import Cell
+from mig.cell.overdue_waits import OverdueWaits
 from mig.criu import images
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
@@ -34,6 +35,7 @@ class Guest:
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
         self.warnings: list[str] = []
+        self.waits = OverdueWaits()
         self._resumed_by = 0.0
 
     def lose_root(self) -> None:
@@ -114,9 +116,9 @@ class Guest:
                     if procfs.stat(p).pgid == own:
                         self.kill(p, sig, origin)
 
-    def kill(self, pid: int, sig: int, origin: Origin | None) -> None:
+    def kill(self, pid: int, sig: int, origin: Origin | None, *, reaches_parts: bool = False) -> None:
         """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
-        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and not _is_reverse_deputy(pid):
+        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and (reaches_parts or not _is_reverse_deputy(pid)):
             uid = self.cell.spec.facts.uid
             if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
                 origin = dataclasses.replace(origin, uid=uid)
@@ -154,7 +156,7 @@ class Guest:
 
 def _runnable(pids: list[int]) -> dict[int, int]:
     """Return the CPU time, in clock ticks, of each runnable thread of these processes."""
-    found = {}
+    found: dict[int, int] = {}
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             stats = {tid: procfs.stat(pid, tid) for tid in procfs.threads(pid)}

@@ -14,6 +14,7 @@ from functools import partial
 from mig import losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.cell import lease, survivors, wall_clock
+from mig.cell.children import parent_death
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -104,6 +105,8 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
         if self.tracers.probes is not None:
             self._tasks.spawn(self.tracers.probes.run())
+        if self.tracers.parent_death is not None and self.guest.has_root:
+            self._tasks.spawn(parent_death.report(self.tracers.parent_death, self.guest.pid, self.tell_agent))
         if self.tracers.watches is not None:
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()

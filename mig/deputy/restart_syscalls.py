@@ -122,6 +122,17 @@ def make_interruptible(tids: Iterable[int]) -> None:
                 tracee.detach()
 
 
+def repeated_timeout_s(c: Call) -> float:
+    """Return the timeout that one of the :func:`interrupted` calls starts again after each dump, or 0 if it has none."""
+    if c.nr == NR_POLL:
+        return max(0, ctypes.c_int(c.args[2]).value) / 1000
+    if c.nr not in (NR_NANOSLEEP, NR_CLOCK_NANOSLEEP) or not _is_broken_by_criu(c.nr, c.args):
+        return 0.0
+    request, remaining = c.args[:2] if c.nr == NR_NANOSLEEP else c.args[2:4]
+    seconds, nanoseconds = struct.unpack("=qq", (b"" if remaining else _read(c.tid, request, 16)) or bytes(16))
+    return float(seconds + nanoseconds / 1e9)
+
+
 def in_vfork(waiting: Iterable[Call]) -> int:
     """Return the PID of a process that is waiting for its vfork child to exec or exit, or 0 if there is none."""
     # A fork that the freeze interrupted restarts by itself. clone3 has its flags in memory, so it always counts.

@@ -89,6 +89,7 @@ class ChildSignal(Message, op="child signal", by="the agent"):
     """The deputy of process ``pid`` has received a signal."""
 
     pid: int
+    """0, if the keeper delivers origins: the rest of a part's process group, whose signal comes from the guest that it has left."""
     sig: int
     sender: int = 0
     """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
@@ -111,5 +112,12 @@ class Probed(Message, op="probed", by="the keeper"):
     """It has read them from a PID file instead."""
 
 
-FROM_KEEPER = (AskPids, Processes, Probed)
+@record(frozen=True, kw_only=True)
+class ParentDeathSignal(Message, op="parent death signal", by="the keeper"):
+    """The guest's root has asked for this signal at the death of its parent (``PR_SET_PDEATHSIG``), or with 0 for none."""
+
+    sig: int
+
+
+FROM_KEEPER = (AskPids, Processes, Probed, ParentDeathSignal)
 FROM_AGENT = (Pids, ChildSignal, Covered)

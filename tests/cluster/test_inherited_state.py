@@ -27,7 +27,7 @@ def test_the_working_directory_follows_a_rename_at_home(lab: Any) -> None:
     assert lab.run("n1", SETUP + script, 1000, check=True).stdout.split() == ["new", "flag", "new"]
 
 
-@pytest.mark.parametrize("target", ["$PPID", "0"])
+@pytest.mark.parametrize("target", ["$PPID", "0", "-1"])
 def test_a_signal_that_misses_its_parent_is_reported(lab: Any, target: str) -> None:
     said = lab.run("n1", f"{SETUP}(away 'kill -WINCH {target} 2>/dev/null; true'); true", 1000, check=True)
     assert said.stderr.count("has not reached its parent or process group at home") == 1

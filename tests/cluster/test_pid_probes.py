@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import migrate, servant
-from tests.support.lab.split import child, parent
+from tests.support.lab.split import child, parent, wait_until_listed
 
 PROBE = """
 import subprocess
@@ -120,3 +120,24 @@ def test_a_part_is_warned_only_of_processes_outside_its_job(lab: Any, is_foreign
             assert s.ask(f"ask({part}, 'os.path.exists(\"/proc/{pid}\")')") != is_foreign
         s.do(f"for pid in {part, sibling, young}: tell(pid, 'os._exit(0)'); wait(pid)")
         assert s.end() == 0 and ("has searched the processes on n3" in s.last_words()) == is_foreign
+
+
+@pytest.mark.thorough
+def test_a_probe_for_a_process_group_at_home_is_reported(lab: Any) -> None:
+    with servant(lab) as s, servant(lab) as at_home:
+        at_home.do("os.getpgid(0) == os.getpid() or os.setpgid(0, 0)")
+        s.do(PROBE)
+        s.move("n2")
+        assert not s.ask(f"exists(-{at_home.pid})")
+        assert s.end() == 0 and f"process {at_home.pid} does not exist" in s.last_words()
+
+
+@pytest.mark.thorough
+def test_so_is_one_for_a_descendant_that_has_left_with_a_part(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do(PROBE)
+        part = child(lab, s, "CHILDREN.clear(); grandchild = start()")
+        wait_until_listed(lab, grandchild := s.ask(f"ask({part}, 'grandchild')"))
+        migrate(lab, part, "n3")
+        lab.wait_for(lambda: not s.ask(f"exists({grandchild})") and lab.events("n1", kind="error", pid=s.pid), "its user is told")
+        assert f"process {grandchild} does not exist" in lab.events("n1", kind="error", pid=s.pid)[0]["error"]

@@ -92,3 +92,26 @@ def test_a_signal_to_the_group_reaches_a_part_and_its_child_once_with_the_sender
         assert s.ask(f"ask({pid}, '[take(), ask({grandchild}, \"take()\")]')") == [[SI_USER, user.pid, 1000, 0]] * 2
         s.do("os.kill(0, signal.SIGRTMIN)")
         assert s.ask(f"ask({pid}, '[take(), ask({grandchild}, \"take()\")]')") == [[SI_USER, s.pid, 1000, 0]] * 2
+
+
+def test_a_signal_to_its_group_reaches_the_youngest_child_of_a_part_and_its_own_part(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do(SIGNALS)
+        s.do("def start_alone(): return start(''.join(f'os.close({n});' for n in range(3, 64) if os.path.exists(f'/dev/fd/{n}')))")
+        pid = child(lab, s)
+        migrate(lab, pid, "n3")
+        wait_until_listed(lab, nested := s.ask(f"ask({pid}, 'start_alone()')"))
+        migrate(lab, nested, "n2")
+        s.do(f"young = ask({pid}, 'start()'); os.kill(0, signal.SIGRTMIN)")
+        for member in (s.ask("young"), nested):
+            assert s.ask(f"ask({pid}, 'ask({member}, \"take()[1]\")')") == s.pid
+
+
+def test_a_guest_that_asks_for_it_on_its_host_is_signalled_at_its_parents_death(lab: Any) -> None:
+    guest = "import ctypes, os, time; ctypes.CDLL(None).prctl(1, 15); print(os.path.isdir('/.cell'), flush=True); time.sleep(3600)"
+    with servant(lab) as s:
+        s.do(f"p = subprocess.Popen(['mosrun', '-N', 'n2', 'python3', '-Sc', {guest!r}], stdin=-3, stdout=-1, stderr=-3)")
+        assert s.ask("p.stdout.readline()") == b"True\n"
+        pid = s.ask("p.pid")
+        assert s.end() == 0
+        lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")

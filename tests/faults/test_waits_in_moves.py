@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from mig.errors import BadInput
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import Servant, migrate, servant
@@ -106,3 +107,29 @@ def test_real_time_signals_before_and_after_the_dump_all_arrive_in_order(lab: La
         lab.wait_for(lambda: lab.run("n1", f"readlink /proc/{pid}/exe").stdout.endswith("/deputy\n"), "it has a deputy")
         lab.signal("n1", pid, signal.SIGRTMIN + 1)
         assert s.ask("take()" if who == "root" else "list(os.read(r, 999))") == list(range(100))
+
+
+def test_a_timeout_that_checkpoints_keep_from_expiring_is_reported(lab: LabUnderTest) -> None:
+    def is_reported_after_a_checkpoint() -> bool:
+        lab.ask("n1", "save", wait=PATIENCE, pid=s.pid)
+        return any("a poll or sleep of 3 s does not end" in e.get("reason", "") for e in lab.events("n1", pid=s.pid))
+
+    with servant(lab) as s:
+        s.do(SETUP + f"def poll():\n while True: {TIMED['poll'].replace('3600000', '3000')}")
+        s.do("threading.Thread(target=poll, daemon=True).start()")
+        s.move("n2")
+        lab.wait_for(is_reported_after_a_checkpoint, "its user is told")
+
+
+def test_a_process_that_exits_while_its_agent_starts_is_no_failure_of_the_agent(lab: LabUnderTest) -> None:
+    with servant(lab) as s, ThreadPoolExecutor(1) as pool:
+        server = int(lab.run("n1", "pgrep -x mig-forkserver", check=True).stdout)
+        lab.signal("n1", server, signal.SIGSTOP)
+        try:
+            move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=s.pid, to="n2")
+            lab.wait_for(lab.path("n1", f"/run/mig/log/agent-{s.pid}.log").exists, "its agent is being started")
+            assert s.end() == 0
+        finally:
+            lab.signal("n1", server, signal.SIGCONT)
+        error = move.exception()
+        assert isinstance(error, BadInput) and error.lines()[0].endswith(f"process {s.pid} has exited"), error

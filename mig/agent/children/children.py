@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import signal
 import socket
 from collections.abc import Callable, Collection, Mapping
 
@@ -21,7 +22,7 @@ from mig.agent.keepers import Keepers
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.messages import children, home
-from mig.messages.children import AskPids, ChildSignal, Covered, Probed, Process, Processes
+from mig.messages.children import AskPids, ChildSignal, Covered, Origin, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
 
@@ -60,6 +61,7 @@ class Children:
         self._reported: set[str] = set()
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
+        self._parent_watch: asyncio.Future[None] | None = None
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
 
@@ -143,9 +145,26 @@ class Children:
                     self._on_scan(k.epoch, scan)
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
+            case ParentDeathSignal(sig=sig):
+                if self._parent_watch is not None:
+                    self._parent_watch.cancel()
+                if 0 < sig < signal.NSIG and k.epoch == self._guest.life.epoch:
+                    self._parent_watch = self._guest.tasks.spawn(self._signal_at_parents_death(sig))
             case _:
                 return False
         return True
+
+    async def _signal_at_parents_death(self, sig: int) -> None:
+        """Signal the root when its deputy gets another parent. Its parent in the cell is a placeholder, which never exits."""
+        f = self._guest.facts
+        with contextlib.suppress(ProcessLookupError):  # the root has exited
+            if procfs.stat(f.pid).ppid != f.ppid:  # the parent has exited before, or the job was restarted without it
+                return
+            while procfs.stat(f.pid).ppid == f.ppid:
+                await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_S)  # a part's parent is a deputy, which may only be getting replaced
+            if self._guest.pid == f.pid and procfs.state(f.ppid) in (None, "Z"):
+                self.forward(ChildSignal(pid=f.pid, sig=sig, origin=Origin(pid=f.ppid, uid=f.uid)))
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""
@@ -263,9 +282,7 @@ class Children:
 
     def signal_group(self, m: home.Signal) -> None:
         """Send a signal to the children in the process group in which the root has left."""
-        for p in list(self._deputies.processes.values()):
-            if p.pgid == self._guest.facts.pgid:
-                self.forward(ChildSignal(pid=p.pid, sig=m.sig, origin=m.origin))
+        self.forward(ChildSignal(pid=0, sig=m.sig, origin=m.origin))
 
     # -- checkpoints -----------------------------------------------------------------------------------------------------------
 
@@ -305,10 +322,16 @@ class Children:
 
     def send_signal(self, m: home.Signal | ChildSignal) -> None:
         """Send a signal for any process of the guest to the present keeper, and warn if that will drop its value."""
-        if m.origin is not None and m.origin.value and (k := self._keepers.current) is not None and not k.delivers_origins:
+        is_older = (k := self._keepers.current) is not None and not k.delivers_origins
+        if is_older and m.origin is not None and m.origin.value:
             where = self._guest.row.where
             self.report_and_warn(f"signal {m.sig} has reached it without its value (sigqueue): {where} runs an older version; update it")
-        self._keepers.send(m)
+        if is_older and isinstance(m, ChildSignal) and not m.pid:
+            for p in self._deputies.processes.values():
+                if p.pgid == self._guest.facts.pgid:
+                    self._keepers.send(ChildSignal(pid=p.pid, sig=m.sig))
+        else:
+            self._keepers.send(m)
 
     def report_and_warn(self, problem: str) -> None:
         """Make a problem that may affect the job's results both an event and a warning at its exit."""

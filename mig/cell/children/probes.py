@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
 from mig.cell.children.reporter import ProcessReporter
@@ -36,6 +36,7 @@ class PidProbes:
         self._proc, self._children, self._tell = f"/proc/{init}/root/proc", children, tell
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
+        self._split_off: set[int] = set()
         self._read_ns = dict.fromkeys(local_calls.record_probes(cgroup), 0)
         """The time up to which each recorder has been read."""
 
@@ -55,7 +56,7 @@ class PidProbes:
         for calls, since_ns in self._read_ns.items():
             samples = list(calls.read(since_ns))
             self._read_ns[calls] = max((sample.time_ns + 1 for sample in samples), default=since_ns)
-            pids.update(sample.values[0] for sample in samples)
+            pids.update(pid for sample in samples if 1 < (pid := abs(sample.values[0])) <= 1 << 22)
         await self.report(pids)
 
     async def report(self, pids: set[int], *, from_file: bool = False) -> None:
@@ -63,8 +64,13 @@ class PidProbes:
         if (current := self._children.pid_range) is not None:
             self._ranges.add(current)
         others = [pid for pid in pids - self._arrived if not any(own.has(pid) for own in self._ranges)]
+        others = sorted({*others, *(pids & self._split_off)})
         if others := [pid for pid in others if not os.path.exists(f"{self._proc}/{pid}")]:  # or it has a placeholder
             await self._tell(Probed(pids=sorted(others), from_file=from_file or None))
+
+    def on_split(self, pids: Iterable[int]) -> None:
+        """Note that these processes have left the guest."""
+        self._split_off.update(pids)
 
     def close(self) -> None:
         """Stop recording. Idempotent."""

@@ -208,9 +208,23 @@ class ProcessReporter:
 
     def signal_child(self, pid: int, sig: int, sender: int, origin: Origin | None) -> None:
         """Deliver a signal that the deputy of process ``pid`` has received."""
+        if not pid:
+            self._signal_rest_of_group(sig, origin)
+            return
         self._deliver(pid, self.find(pid), sig, sender, origin, lambda: self._kill({pid}, sig, origin))
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
+
+    def _signal_rest_of_group(self, sig: int, origin: Origin | None) -> None:
+        """Signal the members of the group in which the root has left, except the root. Reverse deputies pass it on to their parts."""
+        assert self._running is not None
+        guest = self._running[0]
+        for here, pid in guest.numbers().items():
+            with contextlib.suppress(ProcessLookupError):
+                status = procfs.status(here)
+                is_member = pid != self._facts.pid and int(status.fields["NSpgid"].split()[-1]) == self._facts.pgid
+                if is_member and self._facts.uid in (0, *status.uids[0:3:2]):
+                    guest.kill(here, sig, origin, reaches_parts=True)
 
     def _deliver(self, pid: int, here: int | None, sig: int, sender: int, origin: Origin | None, send: Callable[[], None]) -> None:
         """Call ``send`` for process ``pid``, and signal the rest of its group if this report shows that the signal was for all of it."""

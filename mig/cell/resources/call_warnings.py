@@ -114,12 +114,12 @@ class CallWarnings:
     def watch_signals(self, cgroup: Path, facts: ProcessFacts, relatives: Iterable[int]) -> None:
         """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``."""
         at_home = {pid for pid in (facts.ppid, facts.pgid, facts.sid) if pid > 1}.difference(facts.tree, relatives)
-        targets = [f"pid == {pid}" for pid in sorted(at_home)]
+        targets = [f"pid == {pid}" for pid in (*sorted(at_home), (1 << 32) - 1, (1 << 64) - 1)]  # -1: all of its user's processes
         if facts.pgid in at_home:
             group = f"pid == {-facts.pgid % (1 << 32)} || pid == {-facts.pgid % (1 << 64)}"
             targets += [group, '(pid == 0 && comm != "timeout")']  # timeout(1) has its own group
         warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home"
-        for call in ("kill", "rt_sigqueueinfo") if targets else ():
+        for call in ("kill", "rt_sigqueueinfo"):
             signals = partial(Counter, f"syscalls/sys_enter_{call}", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup))
             self._add(signals, f"{warning}; if it was meant for them, run it without moves or checkpoints")
 

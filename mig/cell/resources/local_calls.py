@@ -29,10 +29,15 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
 
 
 def record_probes(cgroup: Path) -> list[Recorder]:
-    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2)."""
+    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2); a process group's is negative."""
     events = (f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open"))
-    made = (_record(event, f"pid > 0 && pid <= {1 << 22}", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
+    made = (_record(event, "pid != 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
     return [recorder for recorder in made if recorder is not None]
+
+
+def record_parent_death_signals(cgroup: Path) -> Recorder | None:
+    """Record the signals that are set with ``PR_SET_PDEATHSIG``."""
+    return _record("syscalls/sys_enter_prctl", f"option == 1 && {NOT_CRIU}", ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:

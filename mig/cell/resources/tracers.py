@@ -10,11 +10,11 @@ from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
-from mig.cell.resources.local_calls import StaleOffsets
+from mig.cell.resources.local_calls import StaleOffsets, record_parent_death_signals
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.watches import WatchMonitor
 from mig.homefs import ioctls
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, Recorder
 from mig.messages.message import Message
 from mig.messages.migration import KeepersRequest
 from mig.network import reuseport
@@ -29,6 +29,7 @@ class Tracers:
         self.stale_offsets = StaleOffsets()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
+        self.parent_death: Recorder | None = None
         self.binds: BindCalls | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
@@ -39,6 +40,7 @@ class Tracers:
         """Start them before the guest runs. Blocks while another process closes a tracepoint."""
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
         self.probes = PidProbes(cgroup, init, facts, children, tell)
+        self.parent_death = record_parent_death_signals(cgroup)
         arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
         own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
         self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own, is_in_proc=facts.is_in_proc)
@@ -67,7 +69,7 @@ class Tracers:
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
-        optional = self.reuseport_programs, self.probes, self.binds, self.watches, self.offset_queries
+        optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         for tracer in (self._calls, *optional, self.stale_offsets):
             if tracer is not None:
                 tracer.close()
