@@ -15,14 +15,42 @@ from collections import deque
 from collections.abc import Callable
 
 from mig import timeouts
-from mig.deputy import link, orphan
+from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs
+from mig.messages.children import Origin
 from mig.model import ProcessId
 
 log = logging.getLogger(__name__)
 
 PACKET = 8192
+
+
+def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
+    """Signal the deputy with this pidfd in the name of a process of its job. Raises ``ProcessLookupError``."""
+    if origin is not None:
+        s = link.Signal(sig, link.SI_QUEUE, origin.pid, origin.uid, origin.value or 0, link.RELAYED_KILL if origin.value is None else 0)
+        with contextlib.suppress(BlockingIOError):  # its user has too many queued signals, which does not stop kill(2)
+            pidfd.send_info(deputy, sig, pending_signals.pack(s))
+            return
+    signal.pidfd_send_signal(deputy, sig)
+
+
+def as_sent(s: link.Signal, receiver: int) -> link.Signal:
+    """Return a signal with its sender's user ID outside the user namespace of ``receiver``, and a relayed kill(2) with its own code."""
+    with contextlib.suppress(ProcessLookupError):
+        s = dataclasses.replace(s, uid=procfs.outer_uid(receiver, s.uid))
+        # Users can set the mark too, but only to name themselves.
+        if (s.code, s.error) == (link.SI_QUEUE, link.RELAYED_KILL) and procfs.status(receiver).uids[0] == s.uid:
+            s = dataclasses.replace(s, code=link.SI_USER)
+    return s
+
+
+def checked(origin: Origin | None, uid: int) -> Origin | None:
+    """Return the origin that a host has reported for a process of user ``uid``, who cannot name another user. None if it is malformed."""
+    if origin is None or not (0 <= origin.pid < 1 << 31 and 0 <= origin.uid < 1 << 32 and 0 <= (origin.value or 0) < 1 << 64):
+        return None
+    return dataclasses.replace(origin, uid=uid or origin.uid)
 
 
 class DeputyLink:
@@ -81,7 +109,7 @@ class DeputyLink:
                 return
             self._stop_signal = 0
         if link.should_forward(s, leads=self._leads):
-            self.on_signal(s)
+            self.on_signal(as_sent(s, self.deputy.pid))
 
     def _answer(self, m: link.Reached, fds: list[int]) -> None:
         made = [socket.socket(fileno=fd) for fd in fds]

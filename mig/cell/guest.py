@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import dataclasses
 import os
+import signal
+import time
 
 from mig.cell.namespaces.cell import Cell
+from mig.cell.overdue_waits import OverdueWaits
+from mig.criu import images
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.page_out import page_out
+from mig.messages.children import Origin
+
+_RESUME_S, _RESUME_TICKS = 2.0, 2
+"""A restored thread counts as back in its system call after this many seconds, or this many clock ticks of CPU time."""
 
 
 class Guest:
@@ -24,6 +34,9 @@ class Guest:
         """The cgroup of a subtree that is being split off."""
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
+        self.warnings: list[str] = []
+        self.waits = OverdueWaits()
+        self._resumed_by = 0.0
 
     def lose_root(self) -> None:
         self.has_root = False
@@ -60,17 +73,65 @@ class Guest:
         except ProcessLookupError:
             return True
 
-    def signal(self, sig: int, *, group: bool) -> None:
+    def with_signals(self) -> list[int]:
+        """Return the restored processes that may run a signal handler before anything else: they have pending signals, or are stopped."""
+        found = []
+        for p in self.cell.restored:
+            with contextlib.suppress(ProcessLookupError):
+                if (status := procfs.status(p)).shd_pending | status.sig_pending:  # CRIU stops a process with SIGSTOP
+                    found.append(p)
+        return found
+
+    def rewound_threads(self, pid: int, img: str) -> list[int]:
+        """Return the threads of a restored process that will repeat a system call, according to the images in ``img``."""
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # it was killed
+            return [tid for tid in procfs.threads(pid) if images.is_rewound(img, procfs.inner(pid, tid))]
+        return []
+
+    def on_resume(self) -> None:
+        """Note that the restored guest has been thawed."""
+        self._resumed_by = time.monotonic() + _RESUME_S
+
+    async def wait_until_resumed(self) -> None:
+        """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""
+        first: dict[int, int] = {}
+        while time.monotonic() < self._resumed_by:
+            now = _runnable(self.cell.restored)
+            first = now | first
+            if all(ticks >= first[tid] + _RESUME_TICKS for tid, ticks in now.items()):
+                break
+            await asyncio.sleep(0.002)
+        self._resumed_by = 0.0
+
+    def signal(self, sig: int, origin: Origin | None, *, group: bool) -> None:
         """Send a signal to the root process or, with ``group``, to its whole process group, as a terminal does."""
         with contextlib.suppress(ProcessLookupError):
             if not group:
-                self.cell.signal(sig)
+                self.cell.signal(0)  # after the root's exit, its PID may be another's
+                self.kill(self.pid, sig, origin)
                 return
             own = procfs.stat(self.pid).pgid
             for p in self.pids():
                 with contextlib.suppress(ProcessLookupError):
                     if procfs.stat(p).pgid == own:
-                        os.kill(p, sig)
+                        self.kill(p, sig, origin)
+
+    def kill(self, pid: int, sig: int, origin: Origin | None, *, reaches_parts: bool = False) -> None:
+        """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
+        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and (reaches_parts or not _is_reverse_deputy(pid)):
+            uid = self.cell.spec.facts.uid
+            if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
+                origin = dataclasses.replace(origin, uid=uid)
+            try:
+                self.cell.senders.send(self.cell.init_pid, pid, sig, origin)
+            except ProcessLookupError:
+                raise
+            except OSError as e:
+                why = f"signal {sig} has reached it without its sender and value, or not at all ({e.strerror})"
+                self.warnings.append(f"{why}; if it needs them, run it without moves or checkpoints")
+            else:
+                return
+        os.kill(pid, sig)
 
     def page_out(self) -> None:
         """Swap the guest's memory out, as far as swap space allows, to free it for the host. Blocking."""
@@ -91,3 +152,21 @@ class Guest:
             with contextlib.suppress(ProcessLookupError):
                 rss += procfs.status(p).rss
         return rss
+
+
+def _runnable(pids: list[int]) -> dict[int, int]:
+    """Return the CPU time, in clock ticks, of each runnable thread of these processes."""
+    found: dict[int, int] = {}
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            stats = {tid: procfs.stat(pid, tid) for tid in procfs.threads(pid)}
+            found |= {tid: stat.utime + stat.stime for tid, stat in stats.items() if stat.state == "R"}
+    return found
+
+
+def _is_reverse_deputy(pid: int) -> bool:
+    """Return whether the process would pass a signal with a sender on to a part, which has had it from its own deputy."""
+    try:
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") == "deputy-reverse"
+    except FileNotFoundError:  # its main thread has exited
+        return False

@@ -14,6 +14,7 @@ from functools import partial
 from mig import losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.cell import lease, survivors, wall_clock
+from mig.cell.children import parent_death
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -26,6 +27,7 @@ from mig.errors import MoveFailed
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks
 from mig.messages import home
+from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
@@ -65,6 +67,7 @@ class RunningKeeper(DestinationKeeper):
         raise NotImplementedError
 
     async def _supervise(self) -> None:
+        self.guest.on_resume()
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:
             self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)
@@ -75,15 +78,15 @@ class RunningKeeper(DestinationKeeper):
         proxied = sorted(self.proxies.proxied)
         await self._ping()
         runs = home.Running(
-            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None,
-            orders_output=True,
+            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
+            no_network=self._no_network or None, orders_output=True,
         )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
             await self.tell_agent(notice)
         await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
-        self.network.begin(self.tell_agent)
+        self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
         self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(lasting(self.relatives.run, 1.0))
@@ -102,6 +105,8 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
         if self.tracers.probes is not None:
             self._tasks.spawn(self.tracers.probes.run())
+        if self.tracers.parent_death is not None and self.guest.has_root:
+            self._tasks.spawn(parent_death.report(self.tracers.parent_death, self.guest.pid, self.tell_agent))
         if self.tracers.watches is not None:
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
@@ -134,6 +139,8 @@ class RunningKeeper(DestinationKeeper):
             return  # the guest has moved on; only the frozen original has exited
         if status is not None:
             await self.relatives.flush()
+            if self.network.bindings is not None:
+                self.network.bindings.look()  # for its warnings
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
             await self.proxies.finish()
@@ -211,13 +218,13 @@ class RunningKeeper(DestinationKeeper):
             self.watchers.rename(self.socket_path(m.pid))
             self._tasks.spawn(self.watchers.changed())
 
-    def _signal(self, sig: int, sender: int, *, group: bool) -> None:
+    def _signal(self, sig: int, sender: int, origin: Origin | None, *, group: bool) -> None:
         if sig in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
             self.network.interrupt_drain()
         if self._survivors is None:
-            self.children.signal_root(self.guest, sig, sender, group=group)
+            self.children.signal_root(self.guest, sig, sender, origin, group=group)
         else:
-            self._survivors.signal(sig, sender, group=group, may_wait=self._moving is None)
+            self._survivors.signal(sig, sender, origin, group=group, may_wait=self._moving is None)
 
     def _prepare_dump(self, order: home.Move | home.Save) -> None:
         """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
@@ -248,7 +255,7 @@ class RunningKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies, self.proxies.order):
+        for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

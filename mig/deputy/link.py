@@ -10,11 +10,15 @@ import socket
 import struct
 from dataclasses import dataclass
 
+from mig.messages.children import Origin
+
 SI_USER = 0
 SI_KERNEL = 0x80
 SI_QUEUE = -1
 SI_TKILL = -6
-LOST_VALUE = "signal {} has reached it without its value (sigqueue); if it needs that, run it without moves or checkpoints"
+FROM_A_PROCESS = (SI_USER, SI_QUEUE, SI_TKILL)
+RELAYED_KILL = 0x4D4947
+"""The si_errno with which an agent marks SI_QUEUE as standing for kill(2) by a part, because it cannot forge SI_USER."""
 
 HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes
@@ -59,6 +63,15 @@ class Signal:
     pid: int
     uid: int
     value: int
+    error: int = 0
+    """si_errno."""
+
+    @property
+    def origin(self) -> Origin | None:
+        """The sender, unless it is the kernel or outside the deputy's PID namespace."""
+        if self.code not in FROM_A_PROCESS or not 0 <= self.pid < 1 << 31 or not (self.pid or self.code == SI_QUEUE):
+            return None
+        return Origin(pid=self.pid, uid=self.uid, value=self.value if self.code == SI_QUEUE else None)
 
 
 @dataclass(frozen=True)
@@ -152,7 +165,7 @@ def unpack(packet: bytes) -> Hello | Signal | Reached | Forked:
         return Reached(a, b)
     if op == b"S" and len(packet) >= HEAD.size + SIGINFO.size:
         info = SIGINFO.unpack_from(packet, HEAD.size)
-        return Signal(sig=a, code=b, pid=info[3], uid=info[4], value=info[12])
+        return Signal(sig=a, code=b, pid=info[3], uid=info[4], value=info[12], error=info[1])
     raise ValueError(f"unknown packet {op!r} of {len(packet)} bytes")
 
 
@@ -162,5 +175,4 @@ def should_forward(s: Signal, *, leads: bool = False) -> bool:
     ``leads`` means that the guest leads its session. Its terminal then moved with its tree, and the signals from the hangup of the
     original at home are dropped too.
     """
-    from_a_process = s.code in (SI_USER, SI_QUEUE, SI_TKILL)
-    return from_a_process or s.sig not in (SELF_INDUCED | TERMINAL_SIGNALS if leads else SELF_INDUCED)
+    return s.code in FROM_A_PROCESS or s.sig not in (SELF_INDUCED | TERMINAL_SIGNALS if leads else SELF_INDUCED)

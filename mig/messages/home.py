@@ -10,6 +10,7 @@ from dataclasses import field
 from typing import Any
 
 from mig.errors import ErrorMap
+from mig.messages.children import Origin
 from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.migration import HomesNetwork, Taken
@@ -87,6 +88,8 @@ class Running(Message, op="running", by="the keeper"):
     """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
     orders_output: bool | None = None
     """Whether the keeper keeps output to a pipe with other writers in order, or warns if it cannot."""
+    origins: bool | None = None
+    """Whether the keeper delivers a signal's ``origin``."""
 
 
 @record(frozen=True, kw_only=True)
@@ -620,7 +623,8 @@ class Signal(Message, op="signal", by="the agent"):
     group: bool = False
     """Whether the signal goes to the guest's whole process group."""
     sender: int = 0
-    """The sender's PID at home."""
+    """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
+    origin: Origin | None = None
 
 
 @record(frozen=True, kw_only=True)
@@ -794,6 +798,8 @@ class PortsUsed(Message, op="ports used", by="the keeper"):
     """The port ranges in which the guest has any UDP socket."""
     groups: list[str] = field(default_factory=list)
     """The multicast groups that the guest has joined."""
+    locks: list[tuple[str, int]] = field(default_factory=list)
+    """Address and port of each TCP socket that is only bound, and excludes others."""
 
 
 @record(frozen=True, kw_only=True)

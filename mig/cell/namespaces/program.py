@@ -28,6 +28,7 @@ class Duties(NamedTuple):
     reports: int = -1
     spawns: int = 0
     launches: int = -1
+    signals: int = -1
 
 
 def check() -> None:
@@ -42,12 +43,12 @@ class Program:
     def __init__(self) -> None:
         self._directory = os.open(paths.libexec(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
-    def execute(self, name: str, duties: Duties | None = None, keep: Iterable[int] = ()) -> NoReturn:
+    def execute(self, name: str, duties: Duties, keep: Iterable[int] = ()) -> NoReturn:
         """Execute the program under ``name``, with only the descriptors of ``duties`` and ``keep``. Raises ``OSError``."""
         libc.close_range(3, flags=libc.CLOSE_RANGE_CLOEXEC)
-        own = (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports, duties.launches) if duties else ()
-        for fd in (*own, *keep):
+        links = duties.control, duties.terminal, duties.pids, duties.reports, duties.signals
+        for fd in (*links, duties.slave, duties.cursor, duties.launches, *keep):
             if fd >= 0:
                 os.set_inheritable(fd, True)
         # by its file name, which the kernel shows until the program has named itself: guests recognize a cell by the name of its init
-        syscalls.execveat(self._directory, paths.CELL, [paths.CELL, name, *map(str, duties or ())])
+        syscalls.execveat(self._directory, paths.CELL, [paths.CELL, name, *map(str, duties)])

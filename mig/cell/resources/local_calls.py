@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
+NOT_CRIU = 'comm != "ld.so"'
+"""The filter that omits CRIU, which runs in the guest's cgroup under the name of its loader."""
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -25,9 +27,16 @@ def record_new_watches(cgroup: Path) -> Recorder | None:
     return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
-def record_probes(cgroup: Path) -> Recorder | None:
-    """Record the PIDs to which kill(2) sends a signal."""
-    return _record("syscalls/sys_enter_kill", f"pid > 0 && pid <= {1 << 22}", ["pid"], cgroup=str(cgroup), pages=1, wakes=True)
+def record_probes(cgroup: Path) -> list[Recorder]:
+    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2); a process group's is negative."""
+    events = (f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open"))
+    made = (_record(event, "pid != 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
+    return [recorder for recorder in made if recorder is not None]
+
+
+def record_parent_death_signals(cgroup: Path) -> Recorder | None:
+    """Record the signals that are set with ``PR_SET_PDEATHSIG``."""
+    return _record("syscalls/sys_enter_prctl", f"option == 1 && {NOT_CRIU}", ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
