@@ -125,7 +125,7 @@ def test_jobs_in_a_loop_do_not_eat_its_list(lab: Any, loop: str) -> None:
 
 def test_output_shared_with_the_shell(lab: Any) -> None:
     job = f"{PYTHON} {GUESTS}/turn.py /tmp/turns"
-    shell = lab.spawn("n1", f"{{ echo start; {job} a; echo middle; {job} b; echo end; }} > /tmp/out; cat /tmp/out")
+    shell = lab.spawn("n1", f"{{ echo start; {job} a; echo middle; {job} b; echo end; }} > /tmp/turns.out; cat /tmp/turns.out")
     for name in "ab":
         migrate(lab, int(wait_text(lab, f"/tmp/turns/pid.{name}")), "n2")
         lab.run("n1", f"touch /tmp/turns/go.{name}", check=True)

@@ -145,7 +145,8 @@ def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(la
     ]  # fmt: skip
     make = "mkdir d; echo one > a.h; echo b > d/b.h; ln -s a.h link.h; cp /bin/true program; sleep 0.1"
     lab.run("n1", f"mkdir {top}; cd {top}; {make}", check=True)
-    show = f"cd {top}; for _ in 1 2 3; do cat a.h d/b.h missing.h link.h || :; ./program || echo no; done 2>&1; stat -c '%n %i %s %a' *"
+    use = "for _ in 1 2 3; do cat a.h d/b.h missing.h link.h || :; ./program || echo no; done 2>&1"
+    show = f"cd {top}; {use}; stat -c '%n %s %a' *; stat -c %i [!d]*"  # the root of a tmpfs has a number that is taken
     for change in changes[:seeds]:
         away(lab, show)
         lab.run("n1", change, cwd=top, check=True)
