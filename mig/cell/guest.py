@@ -123,7 +123,7 @@ class Guest:
             if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
                 origin = dataclasses.replace(origin, uid=uid)
             try:
-                self.cell.senders.send(self.cell.init_pid, pid, sig, origin)
+                self.cell.senders.kill(self.cell.init_pid, pid, sig, origin)
             except ProcessLookupError:
                 raise
             except OSError as e:

@@ -8,12 +8,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-import os
 import signal
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
-from mig.criu import images
 from mig.deputy import link
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel import procfs
@@ -63,12 +61,12 @@ class DumpedSignals:
         self._dumped: dict[int, list[tuple[int, int]]] = {}
         self._taken: dict[int, list[link.Signal]] = {}
 
-    def read(self, img: str | os.PathLike[str], numbers: Mapping[int, int]) -> None:
-        """Read them from the images. ``numbers`` has each original's PID in the images."""
+    def read(self, numbers: Mapping[int, int], in_images: Callable[[int], list[tuple[int, int]]]) -> None:
+        """Read number and si_code of each with ``in_images``. ``numbers`` has each original's PID in the images."""
         for pid, number in numbers.items():
             with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # a zombie
                 if (status := procfs.status(pid)).shd_pending | status.sig_pending:
-                    self._dumped[pid] = images.pending_signals(img, number)
+                    self._dumped[pid] = in_images(number)
 
     def __bool__(self) -> bool:
         return bool(self._dumped)

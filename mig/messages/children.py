@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from mig.messages.message import Message
+from mig.model import Mapped
 from mig.records import record
 
 
@@ -75,7 +76,7 @@ class Processes(Message, op="processes", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
-class Origin(Message):
+class Origin(Mapped):
     """The process that has sent a signal, as its receiver's siginfo shows it."""
 
     pid: int

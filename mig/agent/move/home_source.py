@@ -234,7 +234,7 @@ class HomeSource(SourceBase):
         if self.external_files:
             check_given(self.img)
         images.restart_interrupted(self.img, self.calls)
-        self.signals.read(self.img, {p: p for p in self.targets})
+        self.signals.read({p: p for p in self.targets}, lambda pid: images.pending_signals(self.img, pid))
 
     async def meanwhile(self) -> None:
         """Do home's part while CRIU dumps. Most processes hold no lock, and then the file server need not be asked again after the dump."""

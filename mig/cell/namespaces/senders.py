@@ -36,7 +36,7 @@ class Senders:
         self._near, self.far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._numbers = itertools.count(1)
 
-    def send(self, init: int, pid: int, sig: int, origin: Origin) -> None:
+    def kill(self, init: int, pid: int, sig: int, origin: Origin) -> None:
         """Signal the process with the host PID ``pid``, and wait until that is done, which keeps the order of signals and input.
 
         ``init`` is the host PID of the cell's PID 1. Raises ``OSError`` if the signal was not sent.

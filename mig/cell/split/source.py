@@ -177,7 +177,7 @@ class SplitSource(HostSource):
         await asyncio.to_thread(self._mark_offsets)
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
-        self.signals.read(self.img, {self.pid: self.facts.pid})
+        self.signals.read({self.pid: self.facts.pid}, lambda pid: images.pending_signals(self.img, pid))
 
     def _mark_offsets(self) -> None:
         with contextlib.ExitStack() as copies:
