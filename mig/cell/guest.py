@@ -94,6 +94,7 @@ class Guest:
 
     async def wait_until_resumed(self) -> None:
         """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""
+        await asyncio.sleep(0)  # each signal blocks the event loop, and the next may be waiting
         first: dict[int, int] = {}
         while time.monotonic() < self._resumed_by:
             now = _runnable(self.cell.restored)

@@ -20,6 +20,7 @@ from functools import partial
 
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
+from mig.cell.children.floods import FloodFilter
 from mig.cell.host_source import HostSource, look
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.running import RunningKeeper
@@ -62,9 +63,11 @@ class Keeper(RunningKeeper):
     # -- the home agent --------------------------------------------------------------------------------------------------------
 
     async def _read_agent(self) -> None:
+        floods = FloodFilter(self.agent.sock)
         try:
             while True:
-                m = await self.agent.receive()
+                if floods.absorbs(m := await self.agent.receive()):
+                    continue
                 try:
                     await self._handle_agent_message(m)
                 except Exception as e:  # home is still there, and its next order may be to end the guest
