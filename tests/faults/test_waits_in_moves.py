@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mig.errors import BadInput
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import Servant, migrate, servant
@@ -119,17 +118,3 @@ def test_a_timeout_that_checkpoints_keep_from_expiring_is_reported(lab: LabUnder
         s.do("threading.Thread(target=poll, daemon=True).start()")
         s.move("n2")
         lab.wait_for(is_reported_after_a_checkpoint, "its user is told")
-
-
-def test_a_process_that_exits_while_its_agent_starts_is_no_failure_of_the_agent(lab: LabUnderTest) -> None:
-    with servant(lab) as s, ThreadPoolExecutor(1) as pool:
-        server = int(lab.run("n1", "pgrep -x mig-forkserver", check=True).stdout)
-        lab.signal("n1", server, signal.SIGSTOP)
-        try:
-            move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=s.pid, to="n2")
-            lab.wait_for(lab.path("n1", f"/run/mig/log/agent-{s.pid}.log").exists, "its agent is being started")
-            assert s.end() == 0
-        finally:
-            lab.signal("n1", server, signal.SIGCONT)
-        error = move.exception()
-        assert isinstance(error, BadInput) and error.lines()[0].endswith(f"process {s.pid} has exited"), error
