@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant, unmirrored_port
 from tests.support.lab.network import TRY
 from tests.support.lab.outsider import Clients, Outsider
 from tests.support.waiting import first, some
@@ -352,7 +352,7 @@ def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider
     """Whatever root does there in the guest's network."""
     taken, free, port = (next(_ports) for _ in range(3))
     at_home.do(f"say_back({free}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
-    at_home.do(f"t = socket.socket(); t.bind(('', {taken}))")  # it does not listen yet, or the keeper would have the port in the cell
+    at_home.do(f"t = {unmirrored_port(taken)}")
     heard = f"{TRY}\ns = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\ns.bind(('', {port}))\nprint(flush=True)\nprint(s.recv(99))"
     listener = outsider.start(["python3", "-S", "-c", heard])
     assert listener.stdout is not None and listener.stdout.readline() == "\n"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.helpers import Servant, migrate, servant, unmirrored_port
 from tests.support.lab.network import TRY
 from tests.support.waiting import some
 
@@ -131,9 +131,9 @@ def test_a_port_is_kept_at_home_while_the_guest_uses_it(lab: Any, guest: Servant
 
 @pytest.mark.thorough
 def test_a_server_whose_port_was_taken_at_home_gets_an_error(lab: Any, guest: Servant, at_home: Servant) -> None:
-    """The guest does not see a port that is only bound at home, so this is the race without its timing."""
+    """The guest does not see this port at home, so this is the race without its timing."""
     port = next(_ports)
-    at_home.do(f"s = socket.socket(); s.bind(('', {port}))")
+    at_home.do(f"s = {unmirrored_port(port)}")
     migrate(lab, guest.pid, "n2")
     guest.do(f"s = socket.create_server(('', {port}))")
     assert guest.ask("trying(s.accept)") == "OSError"

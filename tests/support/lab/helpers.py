@@ -184,6 +184,15 @@ def servant(lab: Any, uid: int = 1000, **kwargs: Any) -> Iterator[Servant]:
         s.close()
 
 
+def unmirrored_port(port: int) -> str:
+    """Return an expression for a TCP socket that keeps listeners from ``port``, but seems shared to home, so that cells do not mirror it.
+
+    The kernel remembers that a port was bound with SO_REUSEADDR, and checks the option again only at a listen.
+    """
+    reuse = "_s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, {})".format
+    return f"[_s := socket.socket(), {reuse(1)}, _s.bind(('', {port})), {reuse(0)}][0]"
+
+
 class Shell:
     """An interactive bash on a real terminal of n1."""
 
