@@ -94,6 +94,7 @@ class Guest:
 
     async def wait_until_resumed(self) -> None:
         """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""
+        await asyncio.sleep(0)  # each signal blocks the event loop, and the next may be waiting
         first: dict[int, int] = {}
         while time.monotonic() < self._resumed_by:
             now = _runnable(self.cell.restored)
@@ -123,7 +124,7 @@ class Guest:
             if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
                 origin = dataclasses.replace(origin, uid=uid)
             try:
-                self.cell.senders.send(self.cell.init_pid, pid, sig, origin)
+                self.cell.senders.kill(self.cell.init_pid, pid, sig, origin)
             except ProcessLookupError:
                 raise
             except OSError as e:

@@ -20,6 +20,7 @@ from functools import partial
 
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
+from mig.cell.children.floods import FloodFilter
 from mig.cell.host_source import HostSource, look
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.running import RunningKeeper
@@ -63,9 +64,11 @@ class Keeper(RunningKeeper):
     # -- the home agent --------------------------------------------------------------------------------------------------------
 
     async def _read_agent(self) -> None:
+        floods = FloodFilter(self.agent.sock)
         try:
             while True:
-                m = await self.agent.receive()
+                if floods.absorbs(m := await self.agent.receive()):
+                    continue
                 try:
                     if self.prepared.files is not None and (paths := self.prepared.files.take_renamed()):
                         await callers.follow_renames(self.guest, paths)
