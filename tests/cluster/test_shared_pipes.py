@@ -119,7 +119,8 @@ def test_output_precedes_the_release_of_a_lock_from_before_the_move(lab: Any) ->
 @pytest.mark.thorough
 def test_a_reader_that_exits_releases_a_held_change(lab: Any) -> None:
     job = "{ mosrun -N n2 sh -c ': > a; printf %200000s x; : > b'; true; } | { await a; sleep 2; test ! -e b; }"
-    assert lab.run("n1", f"{SETUP}{job} && test -e b", 1000, check=True).stderr == ""
+    said = lab.run("n1", f"{SETUP}{job} && test -e b", 1000, check=True)
+    assert "interleaved" not in said.stderr and "would have failed (EPIPE)" in said.stderr
 
 
 @pytest.mark.long
