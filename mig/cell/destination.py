@@ -109,7 +109,7 @@ class DestinationKeeper(KeeperBase):
         self.settings = Settings()
         self._no_network = self.mount_id = ""
         self._served = -1  # see mig.homefs.ioctls.hello
-        self._connects = False
+        self._connects = self._holds_files = False
         self._cpu_tracker: FeatureTracker | None = None
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
@@ -254,6 +254,7 @@ class DestinationKeeper(KeeperBase):
         helpers = procfs.tree(os.getpid())
         head, locks, marks, ready = await (self._restore() if start is None else self._launch(start))
         if self.prepared.files is not None:
+            self._holds_files = True  # first: see RunningKeeper._watch_files
             self.prepared.files.hold()
         await self.memory.restored()
         cell.guest_cgroup.freeze()  # the barrier: the guest and CRIU stay frozen even if another process dies

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -311,10 +312,15 @@ class RunningKeeper(DestinationKeeper):
         """Kill the guest when the connection to home's file server is lost. Runs in a thread, because the event loop may block on a
         file.
         """
-        self._kept.wait()
         if not files.wait_down(self._unwatch):
             os.close(self._unwatch)
             return
+        if self._holds_files and not self._kept.is_set():  # the arrival may be blocked on a file
+            self._without_files = True
+            with contextlib.suppress(FileNotFoundError):  # the move was aborted, and the cell is gone
+                self.prepared.cell.begin_kill()
+            files.release()
+        self._kept.wait()
         while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
             time.sleep(0.05)  # the move may still succeed
         if not (self.over.is_set() or self.holding):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.conftest import HOME, Faults, nothing_left
+from tests.faults.conftest import HOME, Faults, left, nothing_left
 from tests.support.faults.helpers import kill
 from tests.support.lab.helpers import file_text, wait_text
 from tests.support.waiting import first
@@ -82,4 +82,17 @@ def test_a_file_that_is_replaced_meanwhile_keeps_it_at_home(lab: Any, faults: Fa
     faults.wait("n2", "before_restore")
     lab.run(HOME, "mv errors old; touch errors", 1000, cwd=AT, check=True)
     faults.clear("n2", "before_restore")
+    assert outcome(lab) == (37, "home\n")
+
+
+@pytest.mark.thorough
+def test_a_keeper_that_needs_homes_files_at_its_barrier_does_not_hang_without_them(lab: Any, faults: Faults) -> None:
+    """It binds the offset of ``errors`` there, when accesses to a failed mount already block."""
+    faults.set("n2", "at_barrier", "hang")
+    lab.run(HOME, f"rm -rf {AT}; install -d -o 1000 {AT}", check=True)
+    lab.spawn(HOME, f"exec 2> errors; {JOB}; echo $? > status", cwd=AT)
+    faults.wait("n2", "at_barrier")
+    kill(lab, HOME, "mig.agent.fileserver")
+    lab.wait_for(lambda: not any(" mig.agent.fileserver" in line for line in left(lab)), "the file server has exited")
+    faults.clear("n2", "at_barrier")
     assert outcome(lab) == (37, "home\n")
