@@ -47,7 +47,7 @@ BY_EXEC = [
     "A=$'\\xff =' nice -n 7 ionice -c 3 chrt -b 0 choom -n 200 -- @ '' $'a \\xfe' 9<&7 5</dev/zero 6>out 300<in 0<&-",
     "setsid -w @",
     "set -m; @",
-    "(parent=$BASHPID; (while kill -0 $parent 2>/dev/null; do sleep 0.01; done; exec @) &) | cat",
+    "(parent=$BASHPID; (while kill -0 $parent 2>/dev/null; do sleep 0.01; done; exec env -u _ @) &) | cat",
     "echo 777 > /proc/self/timerslack_ns; echo 7 > /proc/self/coredump_filter; " + before_exec("signal.pthread_sigmask(0, [1, 12, 40])"),
     "mkdir -p $'d\\xff'; cd $'d\\xff'; env -i PATH=$PATH @ 2>&1",
 ]
