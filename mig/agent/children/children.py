@@ -111,7 +111,7 @@ class Children:
             self.report(f"the PIDs of its children cannot be reserved at home: {e}")
 
     async def wait_until_shown(self) -> None:
-        """After a first move, wait briefly until deputies have replaced the originals, so that the caller finds them."""
+        """After a first move or split, wait briefly until the children have their new deputies, so that the caller can signal them."""
         if len(self._guest.facts.tree) == 1 or 1 not in self._scanning_epochs or self._deputy.has_originals or self._deputy.is_stopped():
             return
         with contextlib.suppress(TimeoutError):

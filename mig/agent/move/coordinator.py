@@ -206,6 +206,7 @@ class MoveCoordinator:
         await self._resources.settle_names(back=False, done=True)
         await self._await_arrival(1, order.to.name)
         g.update(nmigs=1)
+        await self._children.wait_until_shown()
         return answer.result or {} if answer is not None else {}
 
     def _on_parent_report(self, m: home.Progress | home.Doubt | ChildSignal) -> None:
