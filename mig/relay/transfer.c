@@ -100,7 +100,7 @@ static int read_plain(struct conn *c)
 	if (!held && c->is_held)
 		return 0; /* packets and frames stay in order */
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
-	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
+	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && !held && c->plain_in == PERHAPS))
 		c->plain_in = 0;
 	if (n > 0 && (c->fuse == FUSE || c->fuse == TUN) && !own && !held && output_order_hold(c, to, n))
 		return 1;

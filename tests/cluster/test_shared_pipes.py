@@ -288,3 +288,11 @@ def test_a_writer_that_opens_the_pipe_after_the_move_causes_a_warning(lab: Any, 
     job = f"{{ {guest}; }} | {{ read; : > a; cat; }} & await a; pid=$(< pid); pipe=/proc/$pid/fd/1; {opens}; touch go"
     said = lab.run("n1", f"{SETUP}{job}; while test -e /proc/$pid; do sleep 0.05; done; exec 5>&-; wait", 1000, check=True)
     assert ("has opened that pipe after the move" in said.stderr) == (">" in opens)
+
+
+@pytest.mark.thorough
+def test_a_guest_exits_while_the_end_of_its_bulk_output_waits_for_a_shared_pipe(lab: Any) -> None:
+    """The relay holds the last byte until the slow reader of standard error has caught up, and must not miss the end behind it."""
+    job = "import os; [os.write(1, bytes(1 << 16)) for _ in range(64)]; os.write(2, bytes(100000)); os.write(1, b'.'); os._exit(0)"
+    line = f'{{ mosrun -N n2 /usr/bin/python3 -S -c "{job}" </dev/null | wc -c >&3; }} 2>&1 | {{ head -c 1; sleep 1; cat; }} >/dev/null'
+    assert lab.run("n1", f"exec 3>&1; {line}", 1000, check=True).stdout == f"{(4 << 20) + 1}\n"
