@@ -141,6 +141,12 @@ def _overlooked(keeper: Host, facts: ProcessFacts, targets: procfs.Targets | Non
     return bool(missing & overlooked.half_pipes(targets or procfs.targets(keeper.guest.pids()), {e.key for e in facts.externals}))
 
 
+def _stat_all(paths: list[str]) -> None:
+    for path in paths:
+        with contextlib.suppress(OSError):
+            os.lstat(path)
+
+
 def _renamed_error(names: set[str]) -> Changed:
     return Changed(f"{min(names)} was renamed or replaced at home in the middle of the move", hint="try again")
 
@@ -406,9 +412,10 @@ class HostSource(SourceBase):
     async def _look_up(self, misnamed: Iterable[str]) -> None:
         """Revalidate the dentries of open files that were renamed or replaced at home, before CRIU reads their paths."""
         self.misnamed = set(misnamed)
-        for path in self.misnamed:
-            with contextlib.suppress(OSError):
-                await asyncio.to_thread(os.lstat, f"/proc/{self.pid}/root{path}")  # a request that waits for us may have its directory
+        paths = [f"/proc/{self.pid}/root{path}" for path in self.misnamed]
+        if self.keeper.mode == "remote":  # CRIU's fstat of a renamed directory would get ESTALE, upon which only a path is looked up again
+            paths += [f"/proc/{pid}/cwd/" for pid in self.guest.pids()]
+        await asyncio.to_thread(_stat_all, paths)  # a request that waits for us may have a directory
 
     def _expire(self) -> home.Expire:
         """Build the request that makes home invalidate this cell's caches. At home it also hands the guest's named pipes to the agent."""

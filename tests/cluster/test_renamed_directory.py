@@ -35,3 +35,20 @@ def test_the_news_does_not_overtake_the_rename(lab: Any, way: str, uid: int) -> 
             assert s.ask(f"[os.rename('{old}/work', '{new}/work'), {say}, hear()][2]") == [f"{top}/{new}/work", str(new)], i
         p.end()
         s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_guest_moves_on_from_a_directory_that_home_has_renamed(lab: Any) -> None:
+    with servant(lab) as s:
+        top = f"/tmp/renamed-{s.pid}"
+        s.do(f"os.makedirs('{top}/old/work'); os.chdir('{top}'); os.mkdir('new'); fd = os.open('/dev/null', os.O_RDONLY)")
+        p = Pair(s)
+        p.move("n2")
+        for old, new, to in (("old", "new", "n3"), ("new", "old", "home")):
+            p.there(f"os.chdir('{top}/{old}/work')")
+            s.do(f"os.rename('{old}/work', '{new}/work')")
+            assert p.there("os.getcwd()") == f"{top}/{new}/work"
+            p.move(to)
+            assert p.there("os.getcwd()") == f"{top}/{new}/work"
+        p.end()
+        s.do(f"import shutil; shutil.rmtree('{top}')")
