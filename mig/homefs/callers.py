@@ -37,6 +37,8 @@ IS_TOO_LONG = "long"
 """The query whether the host's kernel takes a thread's file for longer than ``name`` bytes. For lseek(2) the keeper corrects that first."""
 EXECUTES = "executes"
 """The query whether any process of the guest has the file as its program."""
+MAY_MAP = "maps"
+"""The query whether any process of the guest has the file mapped, or the guest has exited, so that nobody can tell."""
 STALE_OFFSET = "stale"
 """Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
 STALE_END, OVERWROTE_END = "appended", "overwrote"
@@ -71,6 +73,17 @@ class AskCaller(Protocol):
 def default_answer(what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
     """Answer a query with its default, for a server without a home agent."""
     then(what == AT_POSITION)
+
+
+def check_stale_mapping(ask: AskCaller, warn: Callable[[str], None], ino: int, path: str) -> None:
+    """Warn if the guest maps a file that home has opened while its host was silent. A dead host never answers, and needs no warning."""
+
+    def answered(is_mapped: bool) -> None:
+        if is_mapped:
+            what = f"a program at home opened {path} while its host did not answer"
+            warn(f"{what}; through a mapping of that file, one of them may have read old data; check their results")
+
+    ask(MAY_MAP, 0, ino, answered)
 
 
 class MountPointLayer:

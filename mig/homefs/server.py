@@ -23,7 +23,7 @@ from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
-from mig.homefs.callers import EXECUTES, AskCaller, default_answer
+from mig.homefs.callers import EXECUTES, AskCaller, check_stale_mapping, default_answer
 from mig.homefs.channel import Channel
 from mig.homefs.coherence import barrier, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
@@ -131,7 +131,7 @@ class HomeServer:
         programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
         self.sharing = SharingTracker(
             self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
-            partial(listener.warn, unreliable=False),
+            partial(check_stale_mapping, ask_caller, partial(listener.warn, unreliable=False)),
         )  # fmt: skip
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)

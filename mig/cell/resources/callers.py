@@ -20,6 +20,7 @@ from mig.homefs.callers import (
     EXECUTES,
     IS_TOO_LONG,
     LOCKED_DIRECTORY,
+    MAY_MAP,
     MODIFIES,
     MUST_NOT_ENTER,
     OPENS_PIPE,
@@ -86,6 +87,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return False
     if m.what == EXECUTES:
         return any(_executes(pid, m.ino) for pid in guest.pids())
+    if m.what == MAY_MAP:
+        return await asyncio.to_thread(_may_map, guest.pids(), m.ino)
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():
         return False
     if m.what == MUST_NOT_ENTER:
@@ -135,6 +138,14 @@ def _executes(pid: int, ino: int) -> bool:
         return may_be(libc.identity(f"/proc/{pid}/exe")[1], ino)
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # it is exiting
         return False
+
+
+def _may_map(pids: list[int], ino: int) -> bool:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            if any(may_be(m.ino, ino) for m in procfs.maps(pid)):
+                return True
+    return not pids
 
 
 def _is_too_long(call: procfs.Syscall, tid: int, ino: int, size: int) -> bool:

@@ -50,7 +50,6 @@ REQUEST_S = 0.002
 """Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 DOUBT_S = 10.0
 """Seconds after which a shared file is scanned for again, because a reported open may have failed."""
-_STALE_MAPPING = "if it had that file mapped, one of them may have read old data; check their results"
 _INSTALLED = re.compile(r"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
 """Paths of the system's programs, and of libraries."""
 
@@ -66,19 +65,20 @@ class SharingTracker:
 
     def __init__(
         self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
-        programs: RunningPrograms, warn: Callable[[str], None],
+        programs: RunningPrograms, on_timeout: Callable[[int, str], None],
     ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
         ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
-        invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
+        invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`. ``on_timeout`` gets the inode and path of a
+        file whose mappings a silent host has not invalidated.
         """
-        self._revoke, self._changes, self._opened, self._programs, self._warn = revoke, changes, opened, programs, warn
+        self._revoke, self._changes, self._opened, self._programs, self._on_timeout = revoke, changes, opened, programs, on_timeout
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
-        self._waiting: list[tuple[float, Once, str]] = []  # until when (monotonic) somebody at home waits for hosts: see _drop
+        self._waiting: list[tuple[float, Once, tuple[int, str] | None]] = []  # opens at home, with monotonic deadlines: see _drop
         self._pid, self._copies = os.getpid(), copies
         self._scanner = OpenerScanner(guest)
         self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -401,11 +401,11 @@ class SharingTracker:
                 self._changes.catch_up()
             if self._signals in ready:
                 self._on_lease_break(*openers.broken(self._signals))
-            for until, go_on, path in self._waiting:
+            for until, go_on, file in self._waiting:
                 if until <= time.monotonic() and not go_on.made:
                     log.warning("a program at home opened a file although the guest's host did not answer: the guest may read stale data")
-                    if path:
-                        self._warn(f"a program at home opened {path} while its host did not answer; {_STALE_MAPPING}")
+                    if file is not None:
+                        self._on_timeout(*file)
                     go_on()
         for _, go_on, _ in self._waiting:
             go_on()
@@ -415,8 +415,8 @@ class SharingTracker:
             self._events.close()
 
     def _drop(self, key: Key, go_on: Callable[[], None], path: str) -> None:
-        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout warns of ``path``, if any."""
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once := Once(go_on), path))
+        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout reports ``path``, if any."""
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once := Once(go_on), (key[1], path) if path else None))
         self._revoke(key, once)
 
     def _on_lease_break(self, fds: list[int], lost: bool) -> None:
@@ -477,7 +477,7 @@ class SharingTracker:
     def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState) -> None:
         """Deny a writer's open of a program if the guest executes it."""
         allow = Once(partial(events.allow, e.fd))
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow, ""))
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow, None))
 
         def answered(is_running: bool) -> None:
             if is_running:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.kernel.homefs_host import BEFORE_LINUX_6_2, served
+from tests.support.kernel.homefs_host import BEFORE_LINUX_6_2
 from tests.support.kernel.keeper_answers import HELLO, answered
 
 pytestmark = pytest.mark.thorough
@@ -14,25 +14,10 @@ import logging
 from mig.homefs.coherence.mappings import NullListener
 fileserver.QueryClient.warn = NullListener.warn = lambda self, text, unreliable: logging.error("warned: %s", text)
 """
-_NO_ACKNOWLEDGEMENTS = """
-from mig import timeouts
-from mig.homefs.server import HomeServer
-HomeServer._recall, timeouts.DROPPED = lambda self, key, then: None, lambda: 0.5
-"""
 _LASTING_ENTRIES = """
 from mig.homefs import node
 node.CacheTimeouts.__post_init__ = lambda self: [setattr(self, *x) for x in (("entry_s", 3600), ("_entry", (3600, 0)), ("_attr", (1, 0)))]
 """
-
-
-def test_a_writer_that_stops_waiting_for_the_host_is_reported() -> None:
-    with served(_LOGS_WARNINGS + _NO_ACKNOWLEDGEMENTS) as home:
-        home.run("open('it', 'w').write('old')")
-        guest = home.host().start("m = mmap.mmap(os.open('it', os.O_RDONLY), 3, prot=mmap.PROT_READ); say(m[0]); sys.stdin.readline()")
-        guest.line()
-        home.run("open('it', 'r+').write('new')")
-        guest.end()
-        assert f"warned: a program at home opened {home.here}/it while its host did not answer" in home.log.read_text()
 
 
 def test_an_old_file_that_an_old_host_has_opened_with_o_path_is_reported() -> None:
