@@ -27,6 +27,7 @@ from mig import timeouts
 from mig.channels.cell_pipe import CellOutput
 from mig.channels.frames import Kind
 from mig.channels.records import interleaved
+from mig.kernel.ready import readable
 from mig.tasks import Tasks
 from mig.trust import links
 
@@ -111,7 +112,7 @@ class OutputOrder:
         if self._has_moved or output.has_sent:
             pipe.last = 1
             os.eventfd_write(self._dirty, 1)
-        output.watch(self._before_read, partial(self._before_send, pipe))
+        output.watch(partial(self._before_read, pipe), partial(self._before_send, pipe))
         if output.is_open:
             self._unread.register(output.fd, select.EPOLLIN)
             self._first_writes.register(output.fd, select.EPOLLIN | select.EPOLLET)
@@ -145,9 +146,14 @@ class OutputOrder:
 
     # -- segments --------------------------------------------------------------------------------------------------------------
 
-    def _before_read(self) -> None:
+    def _before_read(self, pipe: _Pipe) -> None:
+        """Raises ``BlockingIOError`` for an empty pipe: a write that is read before it is noted would lose its place among the others."""
+        if not readable(pipe.output.fd, seconds=0):
+            raise BlockingIOError
         os.eventfd_write(self._dirty, 1)
         self._note_writes()
+        if pipe.output.is_readable:  # its writer may not have signalled the event yet
+            self._note_write(pipe)
 
     def _before_send(self, pipe: _Pipe, *, is_data: bool) -> None:
         self._note_writes()  # also drops the event of a write that the read has taken, which would keep its place in the list
