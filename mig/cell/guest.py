@@ -85,7 +85,8 @@ class Guest:
     def rewound_threads(self, pid: int, img: str) -> list[int]:
         """Return the threads of a restored process that will repeat a system call, according to the images in ``img``."""
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # it was killed
-            return [tid for tid in procfs.threads(pid) if images.is_rewound(img, procfs.inner(pid, tid))]
+            alive = [tid for tid in procfs.threads(pid) if procfs.stat(pid, tid).state != "Z"]  # a zombie keeps its fatal signal pending
+            return [tid for tid in alive if images.is_rewound(img, procfs.inner(pid, tid))]
         return []
 
     def on_resume(self) -> None:

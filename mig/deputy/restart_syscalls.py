@@ -17,6 +17,7 @@ import contextlib
 import ctypes
 import dataclasses
 import errno
+import logging
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -24,6 +25,8 @@ from dataclasses import dataclass
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv
 from mig.kernel.ptrace import U64, Tracee, user_regs_struct
+
+log = logging.getLogger(__name__)
 
 NR_CLONE, NR_VFORK, NR_CLONE3 = 56, 58, 435
 CLONE_VFORK = 0x4000
@@ -110,9 +113,12 @@ def _reenter(tid: int, regs: user_regs_struct) -> bool:
 
 
 def make_interruptible(tids: Iterable[int]) -> None:
-    """Put restored threads that are rewound back into their calls. They must be frozen, and CRIU must have detached."""
+    """Put restored threads that are rewound back into their calls. They must be frozen, and CRIU must have detached.
+
+    Does not raise: the guest has been accepted. A thread that cannot be traced has exited, or repeats its call after the handler.
+    """
     for tid in tids:
-        with contextlib.suppress(ProcessLookupError, ChildProcessError):
+        try:
             tracee = Tracee(tid, suspend_seccomp=False)
             tracee.stop()
             try:
@@ -120,6 +126,8 @@ def make_interruptible(tids: Iterable[int]) -> None:
                     tracee.setregs(regs)
             finally:
                 tracee.detach()
+        except OSError as e:
+            log.warning("a pending signal may not interrupt the system call of thread %d: %s", tid, e)
 
 
 def repeated_timeout_s(c: Call) -> float:
