@@ -5,7 +5,6 @@ This module imports only the standard library, like :mod:`mig.installation`.
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import os
 from pathlib import Path
@@ -39,7 +38,6 @@ def sources(name: str) -> list[Path]:
     return [Path(__file__).parent / f for f in SOURCES[name]]
 
 
-@functools.cache
 def version(name: str) -> str:
     """Return the version of a compiled helper: the SHA-256 of its sources."""
     return hashlib.sha256(b"".join(f.read_bytes() for f in sources(name))).hexdigest()

@@ -163,7 +163,7 @@ void await_start(int offer, const char *program, char **argv)
 	}
 	if (order == DEPUTY)
 		become_deputy(binary, program, argv);
-	fprintf(stderr, "mosrun: process %d is lost during its start on another node, where it may have begun to run: %s; see mosctl events\n",
-		getpid(), order == DEPUTY ? strerror(errno) : "its home agent has died");
+	fprintf(stderr, "mosrun: process %d is lost during its start on another node, where it may have begun to run: %s; "
+		"check what it has written, and run it again\n", getpid(), order == DEPUTY ? strerror(errno) : "its home agent has died");
 	raise(SIGKILL);
 }

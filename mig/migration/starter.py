@@ -1,6 +1,6 @@
 """Home's side of a start by exec: ``mosrun`` waits before its own exec, and the host executes the program in its place.
 
-``mosrun`` offers that with a socket pair, the *link*, on which it has sent its arguments (``mig/mosrun.c``). It then obeys these packets:
+``mosrun`` offers that with a socket pair, the *link*, on which it has sent its arguments (``mig/mosrun_start.c``). It then obeys:
 
 * :data:`COMMIT`: the program may run on the host from now on. :data:`ROLLBACK` takes that back.
 * :data:`DEPUTY`, with that program attached: become the deputy, on the same link.

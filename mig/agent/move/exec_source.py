@@ -77,7 +77,7 @@ class ExecSource:
         priority.group_high()
         await self._dest.ask_for_cell(self._request() | SourcesPart(facts=facts, start=self._start).to_map())
         if not (await self._dest.prepared()).starts:
-            raise CannotMove(f"{self._dest.node.name} now runs an older version, which cannot start it so", hint="try again")
+            raise CannotMove(f"{self._dest.node.name} now runs an older version, which cannot start a job by exec", hint="try again")
         await home.listener.wait_for(1, [e.id for e in facts.externals])
 
     async def write_commit(self) -> None:

@@ -431,7 +431,7 @@ class Checkpoints:
         return self._restarted_from
 
     def signals_since_restart_point(self) -> list[home.Signal]:
-        """Return the signals, as (number, is for the group), that the guest got after the checkpoint from which it restarts."""
+        """Return the signals that the guest got after the checkpoint from which it restarts."""
         return [m for n, m in self._signals if n >= self._restarted_from]
 
     async def _find_last_good(self) -> tuple[int, Path, State]:
