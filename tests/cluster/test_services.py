@@ -192,7 +192,9 @@ def test_abstract_names_of_home_are_there(lab: Any, service: Servant, guest: Ser
     with pytest.raises(AssertionError, match="already in use"):
         guest.do(r"socket.socket(socket.AF_UNIX).bind('\0lock')")
     guest.do(r"own = socket.socket(socket.AF_UNIX); own.bind('\0own'); own.listen()")
-    service.do(r"too = offers('\0own')")
+    lab.wait_for(lambda: service.ask("' @own\\n' in open('/proc/net/unix').read()"), "home has reserved the guest's name")
+    with pytest.raises(AssertionError, match="already in use"):
+        service.do(r"offers('\0own')")
     for _ in range(2):  # services come, go, and come again
         service.do(r"d = offers('\0late', socket.SOCK_DGRAM); late = offers('\0late', socket.SOCK_SEQPACKET)")
         lab.wait_for(lambda: not guest.ask(r"fails('\0late', socket.SOCK_SEQPACKET) or fails('\0late', socket.SOCK_DGRAM)"), "it is there")
