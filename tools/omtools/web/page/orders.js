@@ -18,7 +18,7 @@ async function track(subject, title, work) {
     try {
         Object.assign(order, { title: await work(order), state: "done" });
         if (!order.lines.length)
-            setTimeout(() => dismiss(order), SUCCESS_SHOWN_MS);
+            requestAnimationFrame(() => setTimeout(() => dismiss(order), SUCCESS_SHOWN_MS)); // a hidden tab draws no frames
     } catch (error) {
         Object.assign(order, { state: "failed", text: "", error: withRemedy(error) });
     }
