@@ -23,10 +23,6 @@ from mig.memory.ranges import Spaces
 log = logging.getLogger(__name__)
 
 _LOWEST, _HIGHEST = 1 << 16, (1 << 47) - PAGE
-_EVENT_TIMEOUT = 10.0
-"""Seconds to wait for a guest's in-progress calls to queue their events. They need only microseconds of CPU, but the guest may wait for
-a CPU on a busy machine, and a fork copies all page tables.
-"""
 _RETRY = 0.0003
 """Seconds to wait when the kernel says EAGAIN and has no event: the thread whose call is under way has to run first."""
 
@@ -140,10 +136,13 @@ class GuestSpaces:
             time.sleep(_RETRY)
 
     def _apply_batch(self, fd: int, events: list[uffd.Event], mark: int) -> None:
-        """Read until no call is in progress, sort the then complete batch of events into its true order, and apply it."""
-        index, began = self.owner[fd], time.monotonic()
+        """Read until no call is in progress, sort the then complete batch of events into its true order, and apply it.
+
+        There is no timeout: a guest may wait long for a CPU, and an incomplete batch cannot be sorted.
+        """
+        index = self.owner[fd]
         while True:
-            while uffd.changing(fd) and time.monotonic() - began < _EVENT_TIMEOUT:  # no page can be placed anyway
+            while uffd.changing(fd):  # no page can be placed anyway
                 try:
                     more = self.log.read(fd)
                 except OSError:
@@ -151,10 +150,7 @@ class GuestSpaces:
                 events += more
                 if not more:
                     time.sleep(_RETRY)
-            reported = happened = [e for e in events if e.kind != uffd.EVENT_PAGEFAULT]
-            if time.monotonic() - began >= _EVENT_TIMEOUT:
-                log.warning("a call of the guest has been in progress for %.0f s: its events may be applied out of order", _EVENT_TIMEOUT)
-                break  # what is registered cannot be asked
+            reported = [e for e in events if e.kind != uffd.EVENT_PAGEFAULT]
             happened = order.settle(self.spaces[index].missing[fd], fd, reported, uffd.registered)
             if not uffd.changing(fd):
                 break  # nothing has changed for as long as we looked
