@@ -90,7 +90,7 @@ class UndoLog:
             self._writers.forget()
         else:
             try:
-                self._writers = WriterWatch(self._shared)
+                self._writers = WriterWatch(self._shared, self._all_shared)
             except (OSError, RuntimeError) as e:
                 log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
         if self._generation is None:
@@ -319,6 +319,10 @@ class UndoLog:
                     noting.sync_seen()  # that process's write may reach the disk before the record of it
             except OSError:
                 self._shared(key)
+
+    def _all_shared(self) -> None:
+        for key in self.files.copy():
+            self._shared(key)
 
     def _shared(self, key: Key) -> None:
         """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`WriterWatch`."""

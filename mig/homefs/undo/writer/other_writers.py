@@ -32,12 +32,12 @@ _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ct
 class WriterWatch:
     """A fanotify watcher for other writers.  Must be created with root's privileges; raises ``OSError`` and ``RuntimeError``.
 
-    ``found`` runs in a thread that every open of a watched file waits for, including the server's own.  It must take none of their
-    locks.
+    ``found`` and ``lost`` run in a thread that every open of a watched file waits for, including the server's own.  They must take none
+    of their locks.  ``lost`` is called for an event whose file is unknown.
     """
 
-    def __init__(self, found: Callable[[Key], None]) -> None:
-        self._found, self._events = found, openers.Openers()
+    def __init__(self, found: Callable[[Key], None], lost: Callable[[], None]) -> None:
+        self._found, self._lost, self._events = found, lost, openers.Openers()
         self._end, self._over = os.eventfd(0, os.EFD_CLOEXEC), threading.Event()
         self._suspects: set[Key] = set()
         self._asked = threading.Event()
@@ -91,6 +91,7 @@ class WriterWatch:
                     events = self._events.read()
                 except OSError as e:  # the kernel could not open the file for us, and has dropped the event
                     log.warning("an event about a file that the guest has changed is lost: %s", e)
+                    self._lost()
                     continue
                 for event in events:
                     if event.pid != me and (not event.asks or openers.opens_to_write(event.pid)):
@@ -107,16 +108,20 @@ class WriterWatch:
         while self._asked.wait() and not self._over.is_set():
             self._asked.clear()
             keys = {self._suspects.pop() for _ in range(len(self._suspects))}
-            for key in _mapped(keys):
+            try:
+                keys = _mapped(keys)
+            except OSError as e:
+                log.warning("the mappings of the guest's files are unknown, so all count as shared: %s", e)
+            for key in keys:
                 self._found(key)
             self._over.wait(_BETWEEN_S)
 
 
 def _mapped(keys: set[Key]) -> set[Key]:
-    """Return those of ``keys`` that some process has mapped shared and writable."""
+    """Return those of ``keys`` that some process has mapped shared and writable.  Raises ``OSError``."""
     found, inodes = set[Key](), {inode for _, inode in keys}
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:  # it has ended, or unmapped the file
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError, PermissionError), open(f"/proc/{pid}/maps", "rb") as maps:
             for area, inode in _MAPPING.findall(maps.read()):
                 if int(inode) in inodes:
                     found.add(libc.identity(f"/proc/{pid}/map_files/{area.decode()}"))

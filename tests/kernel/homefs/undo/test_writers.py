@@ -6,6 +6,7 @@ import contextlib
 import mmap
 import os
 import random
+import resource
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -210,6 +211,17 @@ def test_who_had_the_file_open_before_a_power_failure(s: Scene, how: str) -> Non
         s.write(b"job", 98)
         f.write(b"other")
         until(lambda: any(r.Seen.at(Path(s.log, "1/seen").read_bytes(), slot).shared for slot in (1, 2)), "it is noted")
+    s.refuses(power=True)
+
+
+def test_a_write_whose_event_is_lost_counts_too(s: Scene) -> None:
+    with s.f.open("r+b", buffering=0) as f:
+        s.write(b"job", 98)
+        limits = resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE, (3, limits[1]))  # fanotify drops an event for which it has no descriptor
+        f.write(b"other")
+        until(lambda: any(r.Seen.at(Path(s.log, "1/seen").read_bytes(), slot).shared for slot in (1, 2)), "it is noted")
+        resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE, limits)
     s.refuses(power=True)
 
 
