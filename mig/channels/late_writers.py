@@ -7,23 +7,49 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import stat
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 
+from mig.channels.records import interleaved
 from mig.kernel import inotify
 from mig.kernel.fanotify import OpenWatcher
+from mig.kernel.tracepoints import close_later
 
-log = logging.getLogger(__name__)
+
+class _AnyOpen:
+    """Like :class:`OpenWatcher`, with inotify, which tells neither who opens nor for what. Each PID is 0."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self._watcher = inotify.Watcher()
+        self.fd = self._watcher.fd
+        try:
+            for path in paths:
+                self._watcher.add(path, inotify.IN_OPEN)
+        except OSError:
+            self.close()
+            raise
+
+    def read(self) -> Iterator[tuple[int, int]]:
+        return ((0, event.mask) for event in self._watcher.read())
+
+    def close(self) -> None:
+        close_later([self.fd])
+
+
+def _watcher(paths: list[str]) -> OpenWatcher | _AnyOpen:
+    try:
+        return OpenWatcher(paths)
+    except OSError:  # before Linux 6.8, or at fs.fanotify.max_user_groups
+        return _AnyOpen(paths)
 
 
 class LateWriters:
-    """Calls ``on_found(pid)`` for the first such process."""
+    """Calls ``warn(text)`` for the first such process, or if none could be detected."""
 
-    def __init__(self, on_found: Callable[[int], object]) -> None:
-        self._on_found = on_found
-        self._watcher: OpenWatcher | None = None
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self._warn = warn
+        self._watcher: OpenWatcher | _AnyOpen | None = None
         self._targets: set[str] = set()
         self._openers: set[int] = set()
 
@@ -33,9 +59,9 @@ class LateWriters:
             self.close()
             self._targets = targets
             try:
-                self._watcher = OpenWatcher(f"/proc/self/fd/{fd}" for fd in fds) if fds else None
-            except OSError as e:  # before Linux 6.8, or at fs.fanotify.max_user_groups
-                log.info("other writers of the guest's pipes are not detected from now on: %s", e)
+                self._watcher = _watcher([f"/proc/self/fd/{fd}" for fd in fds]) if fds else None
+            except OSError as e:
+                self._warn(interleaved(f"home cannot watch who opens that pipe ({e})"))
         self.resume()
 
     def pause(self) -> None:
@@ -53,9 +79,9 @@ class LateWriters:
         for pid, mask in self._watcher.read() if self._watcher is not None else ():
             if mask & inotify.IN_OPEN and pid != os.getpid():
                 self._openers.add(pid)
-            if pid in self._openers and (mask & inotify.IN_CLOSE_WRITE or self._writes(pid)):
+            if pid in self._openers and (not pid or mask & inotify.IN_CLOSE_WRITE or self._writes(pid)):
                 self.close()
-                self._on_found(pid)
+                self._warn(interleaved(f"{f'process {pid}' if pid else 'a process'} has opened that pipe after the move"))
                 return
 
     def _writes(self, pid: int) -> bool:

@@ -72,7 +72,7 @@ class Externals:
         self.aware: list[int] = []
         """See :attr:`mig.messages.home.Exit.aware`."""
         self._warn = warn
-        self._late_writers = LateWriters(lambda pid: warn(interleaved(f"process {pid} has opened that pipe after the move")))
+        self._late_writers = LateWriters(warn)
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
