@@ -37,6 +37,8 @@ _HEADER = struct.Struct("=QQ")
 _MAX_PACKET = 1 << 17
 _CREDENTIALS = struct.Struct("=iII")
 _SO_PEERGROUPS = 59
+_MAX_GROUPS = 256
+"""The most that fit into the buffer of Python's getsockopt."""
 _DEVICES = frozenset(f"/dev/{name}" for name in ("null", "zero", "full", "random", "urandom"))
 _NAMESPACES = ("mnt", "user", "pid", "pid_for_children", "net", "ipc", "uts", "time", "time_for_children", "cgroup")
 _UNLIMITED = (1 << 64) - 1
@@ -66,7 +68,9 @@ def _maker(link: socket.socket) -> tuple[int, int, int]:
 
 def _is_plain(pid: int) -> bool:
     status, st = procfs.status(pid), procfs.stat(pid)
-    if rights.common_groups([status]) is None or rights.words(rights.of(pid, status)) or sandbox.is_enforced(sandbox.security_label(pid)):
+    if rights.common_groups([status]) is None or len(status.groups) > _MAX_GROUPS:
+        return False
+    if rights.words(rights.of(pid, status)) or sandbox.is_enforced(sandbox.security_label(pid)):
         return False
     if status.threads > 1 or procfs.children(pid) or status.tracer or status.seccomp or status.no_new_privs:
         return False
@@ -110,8 +114,7 @@ def stopped(link: socket.socket, facts: ProcessFacts) -> Iterator[None]:
     try:
         tracee.stop()
         status, (_, uid, gid) = procfs.status(facts.pid), _maker(link)
-        size = max(4 * len(status.groups), 1)
-        groups = sorted(memoryview(link.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, min(size, 1024))).cast("I"))
+        groups = sorted(memoryview(link.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, 4 * _MAX_GROUPS)).cast("I"))
         now = status.uids[0], status.gids[0], rights.common_groups([status]), status.threads
         if now != (uid, gid, groups, 1) or (facts.uid, facts.gid, facts.groups, facts.tree) != (uid, gid, groups, [facts.pid]):
             raise CannotMove(f"{facts.comm} ({facts.pid}) has changed its credentials or its children since it asked for a node")

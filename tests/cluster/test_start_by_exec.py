@@ -102,6 +102,15 @@ def test_a_set_user_id_program_keeps_its_privilege(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("count", [256, 257])
+def test_a_user_in_many_groups_starts_on_the_host(lab: Any, count: int) -> None:
+    before, groups = len(lab.events("n1", kind="move")), ",".join(map(str, range(2000, 2000 + count)))
+    done = lab.run("n1", f"{AS_USER} --groups {groups} mosrun -N n2 sh -c 'id -G | wc -w'", 0, cwd=AT, check=True)
+    assert (done.stdout, done.stderr) == (f"{count + 1}\n", "")
+    assert (last_mode(lab, before) == "exec") == (count == 256)
+
+
+@pytest.mark.thorough
 def test_its_deputy_looks_like_the_program_and_it_moves_on_like_any_guest(lab: Any) -> None:
     script = "#! /bin/bash  -u \ntrap 'id -G > groups; exit' TERM; echo $$ > ready; while :; do sleep 0.1; done"
     lab.run("n1", "cat > job; chmod +x job", USER, cwd=AT, input=script, check=True)
