@@ -147,7 +147,7 @@ class RunningKeeper(DestinationKeeper):
             await self.proxies.finish()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
-                await pending.drain(self.prepared.device)
+                await self._wait_for_write_back()
             if self.tracers.watches is not None:
                 await self.tracers.watches.finish()
             if left := self.ipc.created():
@@ -247,6 +247,13 @@ class RunningKeeper(DestinationKeeper):
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
             await asyncio.sleep(1)
+
+    async def _wait_for_write_back(self) -> None:
+        try:
+            await pending.drain(self.prepared.device)
+        except OSError as e:
+            what = f"{self.node.name} cannot tell whether its last changes to mapped files have reached home ({e})"
+            self.guest.warnings.append(f"{what}; if it writes files through mmap, check them")
 
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable
-from pathlib import Path
 
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.resources import local_calls
@@ -25,19 +24,19 @@ _PAUSE_S = 0.1
 
 
 class PidProbes:
-    """Records the probes in ``cgroup`` of a guest that has arrived with ``facts``. ``init`` is the host PID of its cell's process 1.
+    """Reports the probes of a guest that has arrived with ``facts``. ``init`` is the host PID of its cell's process 1.
 
-    Create it before the guest runs. The constructor blocks while another process closes a tracepoint.
+    It takes ownership of ``calls``, the result of :func:`local_calls.record_probes`.
     """
 
     def __init__(
-        self, cgroup: Path, init: int, facts: ProcessFacts, children: ProcessReporter, tell: Callable[[Message], Awaitable[None]]
+        self, calls: list[Recorder], init: int, facts: ProcessFacts, children: ProcessReporter, tell: Callable[[Message], Awaitable[None]]
     ) -> None:
         self._proc, self._children, self._tell = f"/proc/{init}/root/proc", children, tell
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
         self._split_off: set[int] = set()
-        self._read_ns = dict.fromkeys(local_calls.record_probes(cgroup), 0)
+        self._read_ns = dict.fromkeys(calls, 0)
         """The time up to which each recorder has been read."""
 
     async def run(self) -> None:

@@ -82,7 +82,8 @@ class CallWarnings:
     def __init__(self, node: str) -> None:
         self._node = node
         self._detectors: list[tuple[_Detector, str]] = []
-        self._failure = ""
+        self._failure: OSError | None = None
+        self._has_reported_failure = False
 
     def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange], *, is_in_proc: bool = False) -> None:
         """Detect searches of ``proc``, the cell's /proc: a listing, or a lookup of a PID outside ``own``.
@@ -136,8 +137,11 @@ class CallWarnings:
         try:
             self._detectors.append((make(), warning))
         except OSError as e:
-            what = f"{self._node} cannot check whether its locks, seeks, watches and searches for processes work as at home ({e})"
-            self._failure = f"{what}; run mosctl doctor there, or {_AT_HOME}"
+            self.note_failure(e)
+
+    def note_failure(self, error: OSError) -> None:
+        """Note that a detector could not be started, also one of another module. May be called in any thread."""
+        self._failure = error
 
     def take(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
@@ -145,8 +149,11 @@ class CallWarnings:
         for detector, warning in self._detectors:
             if warning in due:
                 detector.close()
-        failure, self._failure = self._failure, ""
-        return due + [failure] * bool(failure)
+        if self._failure is not None and not self._has_reported_failure:
+            self._has_reported_failure = True
+            what = f"{self._node} cannot check whether its locks, seeks, watches and searches for processes work as at home"
+            due.append(f"{what} ({self._failure}); run mosctl doctor there, or {_AT_HOME}")
+        return due
 
     def close(self) -> None:
         """Stop detecting. Idempotent."""

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 from mig.kernel import procfs
 from mig.kernel.tracepoints import Counter, Recorder
 
-log = logging.getLogger(__name__)
-
+OnFailure = Callable[[OSError], None]
+"""Called, in any thread, when a tracepoint cannot be used."""
 _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
 NOT_CRIU = 'comm != "ld.so"'
@@ -22,21 +21,22 @@ _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
 
-def record_new_watches(cgroup: Path) -> Recorder | None:
+def record_new_watches(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
     """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
-    return _record(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
+    return _record(on_failure, _ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
-def record_probes(cgroup: Path) -> list[Recorder]:
+def record_probes(cgroup: Path, on_failure: OnFailure) -> list[Recorder]:
     """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2); a process group's is negative."""
     events = (f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open"))
-    made = (_record(event, "pid != 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
+    made = (_record(on_failure, event, "pid != 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
     return [recorder for recorder in made if recorder is not None]
 
 
-def record_parent_death_signals(cgroup: Path) -> Recorder | None:
+def record_parent_death_signals(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
     """Record the signals that are set with ``PR_SET_PDEATHSIG``."""
-    return _record("syscalls/sys_enter_prctl", f"option == 1 && {NOT_CRIU}", ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
+    condition = f"option == 1 && {NOT_CRIU}"
+    return _record(on_failure, "syscalls/sys_enter_prctl", condition, ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
 async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
@@ -55,16 +55,17 @@ async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float 
             loop.remove_reader(fd)
 
 
-def record_seeks(cgroup: Path, fds: Collection[int]) -> Recorder | None:
+def record_seeks(cgroup: Path, fds: Collection[int], on_failure: OnFailure) -> Recorder | None:
     """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of the descriptor numbers ``fds``."""
-    return _record(_LSEEK, f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}", ["fd", "whence"], cgroup=str(cgroup))
+    condition = f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}"
+    return _record(on_failure, _LSEEK, condition, ["fd", "whence"], cgroup=str(cgroup))
 
 
-def record_redirections(cgroup: Path, fds: Collection[int]) -> list[Recorder]:
+def record_redirections(cgroup: Path, fds: Collection[int], on_failure: OnFailure) -> list[Recorder]:
     """Record forks, and both descriptors of the calls of dup2(2) and dup3(2) that replace one of the numbers ``fds``."""
     condition = _any_of(sorted(fds)[:_MAX_DESCRIPTORS], "newfd")
     made = (
-        _record(f"syscalls/sys_enter_{call}", condition, ["oldfd", "newfd"], cgroup=str(cgroup), pages=32, forks=call == "dup2")
+        _record(on_failure, f"syscalls/sys_enter_{call}", condition, ["oldfd", "newfd"], cgroup=str(cgroup), pages=32, forks=call == "dup2")
         for call in ("dup2", "dup3")
     )
     return [recorder for recorder in made if recorder is not None]
@@ -76,7 +77,8 @@ class StaleOffsets:
     The count ends at an exec, because many programs ask for the offsets of their standard streams when they start, without using them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_failure: OnFailure) -> None:
+        self._on_failure = on_failure
         self._counters: dict[tuple[int, int], tuple[Counter, str]] = {}  # by PID and inode, with the file's path
 
     def watch(self, tid: int, ino: int) -> None:
@@ -85,8 +87,11 @@ class StaleOffsets:
         found = [d for d in procfs.descriptors(pid).values() if d.ino == ino and d.target.startswith("/")][:_MAX_DESCRIPTORS]
         if found and (pid, ino) not in self._counters:
             condition = f"{_ASKS_OR_SETS} && {_any_of([d.fd for d in found])}"
-            if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
-                self._counters[pid, ino] = counter, found[0].target
+            threads = procfs.threads(pid)
+            try:
+                self._counters[pid, ino] = Counter(_LSEEK, condition, threads=threads, until_exec=True), found[0].target
+            except OSError as e:
+                self._on_failure(e)
 
     def take(self) -> set[str]:
         """Return the paths of the files with such a call since the last time."""
@@ -109,17 +114,9 @@ def _any_of(fds: Collection[int], field: str = "fd") -> str:
     return f"({' || '.join(f'{field} == {fd}' for fd in fds)})"
 
 
-def _record(event: str, condition: str, fields: list[str], **where: Any) -> Recorder | None:
+def _record(on_failure: OnFailure, event: str, condition: str, fields: list[str], **where: Any) -> Recorder | None:
     try:
         return Recorder(event, condition, fields, **where)
     except OSError as e:
-        log.warning("the tracepoint %s cannot be used: %s", event, e)
-        return None
-
-
-def _count(event: str, condition: str, **where: Any) -> Counter | None:
-    try:
-        return Counter(event, condition, **where)
-    except OSError as e:
-        log.warning("the tracepoint %s cannot be used: %s", event, e)
+        on_failure(e)
         return None

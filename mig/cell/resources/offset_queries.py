@@ -33,14 +33,14 @@ _MAX_REDIRECTIONS = 1000
 class OffsetQueries:
     """Records the calls of lseek(2) in ``cgroup`` on the files ``shared``. All methods block, and may be called from any thread."""
 
-    def __init__(self, cgroup: Path, shared: Iterable[SharedFile]) -> None:
+    def __init__(self, cgroup: Path, shared: Iterable[SharedFile], on_failure: local_calls.OnFailure) -> None:
         files = [f for f in shared if not only_appends(f.flags) and f.fd < _SEEK - _QUERY]
         self._inodes = {f.ino for f in files}
         self._inputs = {f.fd: f.ino for f in files if f.flags & os.O_ACCMODE != os.O_WRONLY}
         self._fds = {0, 1, 2, *(f.fd for f in files)}
-        self._calls = local_calls.record_seeks(cgroup, self._fds) if files else None
+        self._calls = local_calls.record_seeks(cgroup, self._fds, on_failure) if files else None
         has_outputs = any(f.flags & os.O_ACCMODE == os.O_WRONLY for f in files)
-        self._redirections = local_calls.record_redirections(cgroup, STANDARD) if has_outputs else []
+        self._redirections = local_calls.record_redirections(cgroup, STANDARD, on_failure) if has_outputs else []
         self._descent = Redirections()
         self._read_ns = self._redirected_ns = 0
         self._pending: dict[int, str] = {}  # by PID: calls that may be the beginning of a start-up

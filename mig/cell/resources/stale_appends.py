@@ -6,18 +6,16 @@ program. Home reports such appends at a limited rate. While it may be leaving so
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
 
+from mig.cell.resources.local_calls import OnFailure
 from mig.homefs import ioctls
 from mig.homefs.callers import REPORT_BURST, REPORT_INTERVAL_S
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import clocks, procfs
 from mig.kernel.tracepoints import Recorder, Sample
-
-log = logging.getLogger(__name__)
 
 MAX_BUFFERS = 128
 """The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
@@ -100,7 +98,8 @@ class _Watch:
 class StaleAppends:
     """The watches on one guest's stale descriptors. All methods block, and may be called from any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_failure: OnFailure) -> None:
+        self._on_failure = on_failure
         self._watches: dict[tuple[int, int], _Watch] = {}  # by PID and descriptor
         self._due: set[str] = set()
         self._given: set[str] = set()
@@ -121,7 +120,7 @@ class StaleAppends:
             try:
                 watch.report(d.target, threads if len(threads) <= _MAX_THREADS else [tid])
             except OSError as e:
-                log.warning("the appends to %s cannot be checked: %s", d.target, e)
+                self._on_failure(e)
 
     def _poll(self) -> None:
         with self._lock:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
 from mig.cell.children.probes import PidProbes
@@ -10,7 +9,7 @@ from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
-from mig.cell.resources.local_calls import StaleOffsets, record_parent_death_signals
+from mig.cell.resources.local_calls import StaleOffsets, record_new_watches, record_parent_death_signals, record_probes
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
@@ -27,7 +26,7 @@ class Tracers:
 
     def __init__(self, node: str) -> None:
         self._calls = CallWarnings(node)
-        self.stale_offsets, self.stale_appends = StaleOffsets(), StaleAppends()
+        self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: Recorder | None = None
@@ -40,8 +39,9 @@ class Tracers:
     ) -> None:
         """Start them before the guest runs. Blocks while another process closes a tracepoint."""
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
-        self.probes = PidProbes(cgroup, init, facts, children, tell)
-        self.parent_death = record_parent_death_signals(cgroup)
+        on_failure = self._calls.note_failure
+        self.probes = PidProbes(record_probes(cgroup, on_failure), init, facts, children, tell)
+        self.parent_death = record_parent_death_signals(cgroup, on_failure)
         arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
         own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
         self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own, is_in_proc=facts.is_in_proc)
@@ -51,10 +51,12 @@ class Tracers:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
             self._calls.watch_files(cgroup, prepared.device)
-            with contextlib.suppress(OSError):  # watch_files reports a kernel without tracepoints
+            try:
                 self.binds = BindCalls(cgroup)
-            self.watches = WatchMonitor(cgroup, prepared.root, prepared.device, tell)
-            self.offset_queries = OffsetQueries(cgroup, facts.shared_files) if facts.shared_files else None
+            except OSError as e:
+                on_failure(e)
+            self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
+            self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
 
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""

@@ -19,13 +19,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import reduce
 from operator import or_
-from pathlib import Path
 from typing import NamedTuple
 
 from mig.cell.guest import Guest
 from mig.cell.resources import local_calls
 from mig.homefs.special.watches import MAX_MISSED, MISSED, REPLAY_FLAGS, REPLAY_TIME, WATCH, Missed
 from mig.kernel import handles, inotify, libc, procfs, syscalls
+from mig.kernel.tracepoints import Recorder
 from mig.messages.home import Notice
 from mig.messages.message import Message
 
@@ -65,12 +65,12 @@ class Watch(NamedTuple):
 class WatchMonitor:
     """Follows the inotify watches of a guest on a host. ``root`` is the mount of home's files, and ``device`` its device number.
 
-    Create it before the guest runs in ``cgroup``. The constructor blocks while another process closes a tracepoint.
+    Create it before the guest runs. It takes ownership of ``added``, the result of :func:`local_calls.record_new_watches`.
     """
 
-    def __init__(self, cgroup: Path, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
+    def __init__(self, added: Recorder | None, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
         self._root, self._device, self._tell = root, device, tell
-        self._added = local_calls.record_new_watches(cgroup)
+        self._added = added
         self._added_ns = 0  # the time up to which those records have been read
         self._unseen: set[tuple[int, int]] = set()  # added during the last scan, which has not found them
         self._watches: list[Watch] = []

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import re
 
 from mig.kernel import mounts, procfs, tracepoints
-
-log = logging.getLogger(__name__)
 
 _NUMBER = re.compile(r"\d+")
 
@@ -20,12 +17,8 @@ def munmap_waits() -> bool:
 
 
 async def drain(device: int) -> None:
-    """Wait until home has answered all requests of the mount with the number ``device``."""
-    try:
-        fd = mounts.open_in("fusectl", f"{tracepoints.kernel_device(device)}/waiting")
-    except OSError as e:
-        log.warning("cannot wait for the write-back of the guest's mappings: %s", e)
-        return
+    """Wait until home has answered all requests of the mount with the number ``device``. Raises ``OSError``."""
+    fd = mounts.open_in("fusectl", f"{tracepoints.kernel_device(device)}/waiting")
     try:
         while int(procfs.read(f"/proc/self/fd/{fd}")):  # each open reads the count once
             await asyncio.sleep(0.002)

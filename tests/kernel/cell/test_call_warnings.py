@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 WITHOUT_ACCESS = """
 import os
 from mig.cell.resources.call_warnings import CallWarnings
@@ -32,6 +34,26 @@ print(*(warning for warning in warnings.take() if "cannot check" in warning))
 
 def test_so_does_a_kernel_that_cannot_filter_by_path():
     assert "searches for processes" in subprocess.check_output([sys.executable, "-c", WITHOUT_STRING_FILTERS], text=True)
+
+
+WITHOUT_DESCRIPTORS = """
+import os, resource, sys, tempfile, threading
+from mig.cell.resources.tracers import Tracers
+tracers, fd, pid = Tracers("n2"), os.open(tempfile.gettempdir(), os.O_TMPFILE | os.O_WRONLY), os.getpid()
+for _ in range(12):  # each needs descriptors of its own
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+ino, limits = os.fstat(fd).st_ino, resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (fd + 8, limits[1]))
+tracers.stale_appends.watch(pid, fd, ino) if sys.argv[1] == "appends" else tracers.stale_offsets.watch(pid, ino)
+resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+print(*tracers.take_warnings(), *tracers.take_warnings(), sep="\\n")
+"""
+
+
+@pytest.mark.parametrize("check", ["appends", "offsets"])
+def test_so_does_a_check_that_cannot_start_later(check):
+    (warning,) = subprocess.check_output([sys.executable, "-c", WITHOUT_DESCRIPTORS, check], text=True).splitlines()
+    assert warning.startswith("n2 cannot check") and "Too many open files" in warning
 
 
 HANDOVER_WITHOUT_ACCESS = """
