@@ -28,14 +28,12 @@ pid = os.fork()
 if pid == 0:
     os.close(w)
     os.setpgid(0, 0)
+    os.write(2, b"%d\\n" % os.getpid())  # only now: Python discards the signals that arrive before fork() returns
     # not for ever: a signal in the moment before the call would be told of only after it
     while not select.select([r], [], [], 0.1)[0]:
         pass
     os._exit(0)
-os.setpgid(pid, pid)
 other = 0
-sys.stderr.write(f"{pid}\\n")
-sys.stderr.flush()
 with open(int(sys.argv[1])) as commands:
     for line in commands:
         if line != "o\\n":
