@@ -49,23 +49,29 @@ class Guest(RelayedGuest):
         """Use the directories once, and wait until the host's entries have expired."""
         time.sleep(0.05)  # pages are kept only if their timestamps are older than a clock tick
         for d in directories:
-            self._begin()
-            self.do(f"""
-                for name in ("{d}/there", "{d}/it.h", "{d}/last"):
-                    if os.path.exists(name): os.open(name, os.O_PATH)  # or the kernel may reclaim its inode
-                    read(name)
-            """)
+            self.use(d)
         time.sleep(CacheTimeouts().stable_s + 0.1)
+
+    def use(self, d: str, names: Iterable[str] = ("there", "it.h", "last")) -> None:
+        """Read these files as a new job."""
+        self._begin()
+        self.do(f"""
+            for name in {[f"{d}/{name}" for name in names]}:
+                if os.path.exists(name): os.open(name, os.O_PATH)  # or the kernel may reclaim its inode
+                read(name)
+        """)
 
     def prefetch(self, d: str) -> None:
         """Take the first step in a directory, and wait until the host has the replies to the others."""
         self._begin()
-        self.ask(f"state('{d}/there')")
+        self.ask(f"state('{d}/there'), read('{d}/there')")
         until(lambda: f"{d}/last" in self.log.read_text().split())
         time.sleep(0.02)
 
     def _begin(self) -> None:
+        time.sleep(0.002)
         os.close(os.open(f"/proc/{self.host.pid}/root{self.host.root}", os.O_RDONLY))  # as the keeper does for a new guest
+        time.sleep(0.002)  # the relay's clock has milliseconds
 
     def check(self, d: str, contents: str) -> None:
         seen = self.ask(f"state('{d}/it.h'), read('{d}/it.h')")
@@ -116,6 +122,49 @@ def test_what_home_changes_before_or_after_a_prefetch_is_seen(guest: Guest) -> N
         if not d.endswith("before"):
             change(guest.here / d)
         guest.check(d, contents)
+
+
+def test_a_stat_of_a_file_that_was_read_does_not_ask_home(guest: Guest) -> None:
+    for d in (directories := "abcdefgh"):
+        guest.make(d, "it.h", "big.h")
+        put(guest.here / d / "big.h", "x" * 200_000)  # no attributes come with its first open
+    time.sleep(0.05)
+    asked = []
+    for d in directories:
+        guest.use(d, ("there", "big.h", "last"))
+        guest.prefetch(d)
+        guest.home.requests()
+        assert guest.ask(f"state('{d}/big.h')[2]") == 200_000
+        asked.append({p.LOOKUP, p.GETATTR} & set(guest.home.requests()))
+    assert set() in asked  # on a busy machine some expire first
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_such_a_stat_sees_every_change(guest: Guest) -> None:
+    for d, (change, contents) in [*CHANGES.items(), *((str(n), case) for n, case in enumerate(OWN_CHANGES.items()))]:
+        guest.make(d, "it.h")
+        if isinstance(change, str):
+            os.link(guest.here / d / "it.h", guest.here / d / "alias")
+        time.sleep(0.05)
+        guest.use(d)
+        guest.prefetch(d)
+        guest.do(change.replace("'D", f"'{d}")) if isinstance(change, str) else change(guest.here / d)
+        guest.check(d, contents)
+
+
+@pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)
+@pytest.mark.parametrize(
+    "jobs", [[("there", "it.h", "more", "last")] * 2, [("there", "it.h", "more", "it.h", "last")]], ids=["cached", "repeated"]
+)
+def test_a_step_that_is_cached_or_repeated_does_not_shorten_the_sequence(guest: Guest, jobs: list[tuple[str, ...]]) -> None:
+    guest.make("d", "it.h", "more")
+    time.sleep(0.05)
+    for names in jobs:
+        guest.use("d", names)
+    guest.learn([])
+    guest.log.write_text("")
+    guest.prefetch("d")
+    assert {"d/it.h", "d/more"} <= set(guest.log.read_text().split())
 
 
 def test_what_the_guest_changes_by_another_name_is_seen(guest: Guest) -> None:
