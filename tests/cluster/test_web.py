@@ -144,6 +144,7 @@ def test_looking_at_the_page_does_not_take_the_node_out_of_the_pool(lab: WebLab,
 
 def test_a_user_drags_their_own_process_but_not_that_of_another(lab: WebLab, page: Tab) -> None:
     own, others = lab.job("n1"), lab.job("n1", 1000)
+    page.wait(chip(own, "n1"), "sleep")  # the page may still have it as mosrun, and a message keeps the name
     drag(page, chip(own, "n1"), "n2")
     page.wait(".order.done", f"sleep ({own}) moved from n1 to n2")
     page.wait(f"{chip(own, 'n2')} .home", "n1")
@@ -180,6 +181,15 @@ def test_the_panel_explains_moves_locks_and_checkpoints(lab: WebLab, page: Tab) 
     page.wait(chip(pid, "n1"))
     page.click("[data-tab=checkpoints]")
     page.wait(".tabs tr", f"sleep ({pid})")
+
+
+@pytest.mark.parametrize("button", ["Dry run", "Move"])
+def test_an_order_goes_to_a_node_that_was_chosen_since_the_last_frame(lab: WebLab, page: Tab, button: str) -> None:
+    page.click(chip(lab.job("n1"), "n1"))
+    page.wait("#panel select")
+    choose = "(s => (s.selectedIndex = 1 - s.selectedIndex, s.onchange({ target: s }), s.selectedOptions[0].text))(all('#panel select')[0])"
+    chosen = page.evaluate(f"[{choose}, find('#panel .button', args[0]).click()][0]", button)
+    assert f"from n1 to {chosen}" in page.wait(".order.done" if button == "Move" else ".answer", "from n1 to")
 
 
 def test_processes_of_other_nodes_are_shown_and_say_where_they_can_be_ordered(lab: WebLab, page: Tab) -> None:

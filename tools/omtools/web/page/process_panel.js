@@ -41,7 +41,8 @@ function controls(panel, p) {
     const targets = pool.nodes.filter(n => isUp(n) && (n.name !== p.where || p.state === "stored"));
     // The choice is kept, so that it does not change under the user's pointer when loads do.
     panel.to ??= [...targets].sort((a, b) => Boolean(a.why_not) - Boolean(b.why_not) || a.load - b.load)[0]?.id;
-    const to = targets.find(n => n.id === panel.to);
+    const chosen = () => targets.find(n => n.id === panel.to); // a click may come before the choice is rendered
+    const to = chosen();
     const busy = isBusy(p.key);
     const [notBalanced, notSaved] = [onlyElsewhere(p, "balance"), onlyElsewhere(p, "checkpoint")];
     const onchange = event => {
@@ -54,8 +55,8 @@ function controls(panel, p) {
         h("div.row", null,
             h("select", { key: Boolean(to), "aria-label": "Destination", onchange },
                 !to && h("option", { value: "", selected: true }, "Choose a node"), options),
-            button("Move", () => move(p, to), { class: "primary", disabled: busy || !to }),
-            button("Dry run", () => dryRun(panel, p, to), { disabled: !to })),
+            button("Move", () => move(p, chosen()), { class: "primary", disabled: busy || !to }),
+            button("Dry run", () => dryRun(panel, p, chosen()), { disabled: !to })),
         h("div.row", null,
             button("Send home", () => move(p, "home"), { disabled: busy || (p.where === p.home && p.state !== "stored") }),
             button("Best node", () => move(p, "balance"), { disabled: busy || Boolean(notBalanced) }),
