@@ -116,7 +116,7 @@ def drag(page: Tab, css: str, node: str) -> None:
         aimed = page.texts(f"{css}.lifted") and page.texts(f"{card(node)}.drop")
         if not aimed:
             page.press("Escape")
-        page.mouse("mouseReleased", end)
+        page.mouse("mouseReleased", end if aimed else [0, 0])
         return bool(aimed)
 
     until(hovers, f"{css} is dropped on {node}")
@@ -146,7 +146,7 @@ def test_a_user_drags_their_own_process_but_not_that_of_another(lab: WebLab, pag
     own, others = lab.job("n1"), lab.job("n1", 1000)
     page.wait(chip(own, "n1"), "sleep")  # the page may still have it as mosrun, and a message keeps the name
     drag(page, chip(own, "n1"), "n2")
-    page.wait(".order.done", f"sleep ({own}) moved from n1 to n2")
+    assert f"sleep ({own}) moved from n1 to n2" in page.wait(".order.done, .order.failed")
     page.wait(f"{chip(own, 'n2')} .home", "n1")
     assert lab.row(own)["where"] == "n2"
     until(lambda: page.mouse("mouseMoved", page.point(chip(own, "n2"))) or page.texts("#links .tie"), "a line ties it to its home")
