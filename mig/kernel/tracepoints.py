@@ -1,4 +1,7 @@
-"""Count or record hits of kernel tracepoints with perf_event_open(2), to learn of calls that leave no other trace. Needs root."""
+"""Count or record hits of kernel tracepoints with perf_event_open(2), to learn of calls that leave no other trace. Needs root.
+
+Each event of a cgroup adds about 0.1 µs to every context switch into or out of it, so to every file request of a guest. Keep them few.
+"""
 
 from __future__ import annotations
 

@@ -32,19 +32,12 @@ def _globs(first: int, last: int) -> Iterator[str]:
         first += count * 10**free
 
 
-def foreign_path(ranges: Iterable[PidRange], argument: str = "filename") -> str:
-    """Return the filter on the path ``argument`` of a system call, which needs Linux 5.17."""
-    own = " || ".join(f'{argument}.ustring ~ "/proc/{glob}{rest}"' for glob in patterns(ranges) for rest in ("", "/*"))
-    return f'{argument}.ustring ~ "/proc/[1-9]*" && !({own})'
-
-
-def foreign_name(ranges: Iterable[PidRange], argument: str = "filename") -> str:
-    """Return the filter for a relative path that names such a process if it starts from /proc, or by "..", from a directory in it."""
+def foreign_path(ranges: Iterable[PidRange], argument: str = "filename", also: Iterable[str] = ()) -> str:
+    """Return the filter on the path ``argument`` of a system call, which needs Linux 5.17. The globs ``also`` match in any case."""
 
     def any_of(globs: Iterable[str]) -> str:
         return "(" + " || ".join(f'{argument}.ustring ~ "{glob}"' for glob in globs) + ")"
 
-    # The kernel takes a pattern that begins with a digit literally.
-    own = (glob if glob[0] == "[" else f"[{glob[0]}]{glob[1:]}" for glob in patterns(ranges))
-    begins = f"{any_of(['[1-9.]*'])} && {any_of(['[1-9]*', './[1-9]*', '../[1-9]*'])}"  # the first rejects most paths quickly
-    return f"{begins} && {any_of(['*[0-9]', '*[0-9]/*'])} && !{any_of(glob + rest for glob in own for rest in ('', '/*'))}"
+    own = any_of(f"/proc/{glob}{rest}" for glob in patterns(ranges) for rest in ("", "/*"))
+    unusual = any_of(["//proc/[1-9]*", "/proc//[1-9]*", "/proc/*./[1-9]*", *also])
+    return f"{any_of(['*proc*'])} && ({unusual} || ({any_of(['/proc/[1-9]*'])} && !{own}))"  # the first rejects most paths quickly

@@ -23,6 +23,7 @@ SEARCHES = [
     *(f"python3 -Sc \"import ctypes, os; os._exit(ctypes.CDLL(None).syscall({call}) < 0)\"" for call in OLD_CALLS),
     "(cd /proc && test -d $0)", "(cd /proc && cat ./$0/stat 2>&1)", "(cd /proc/self && test -e ../$0)", "(cd /proc/$0 2>&1)",
     "python3 -Sc \"import os; os._exit(not os.access('$0/stat', 0, dir_fd=os.open('/proc', os.O_PATH)))\"",
+    "test -d /proc//$0", "test -d //proc/$0", "test -d /proc/./$0", "test -d /proc/self/../$0",
 ]  # fmt: skip
 
 
@@ -70,8 +71,8 @@ def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("script", ["cd /proc; /bin/false & wait; test ! -d $! -a -e $$/stat -a ! -e 7.log", "cd /tmp; test ! -e 7/stat"])
-def test_nor_is_a_relative_path_that_names_no_other_process(lab: Any, script: str) -> None:
+def test_nor_is_a_relative_path_outside_proc(lab: Any) -> None:
+    script = "cd /tmp; test ! -e 7/stat -a ! -e proc/7 -a ! -e /tmp/proc/7"
     assert lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"test -d /.cell || exit; {script}"], 1000, check=True).stderr == ""
 
 
@@ -100,10 +101,10 @@ def test_a_signal_that_misses_a_process_at_home_is_reported(lab: Any) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("command", "what"), [("cat /proc/locks", "file locks"), ("cat /proc/net/tcp6", "sockets"), ("ss -x", "sockets")])
-def test_a_list_of_locks_or_sockets_is_reported(lab: Any, command: str, what: str) -> None:
+@pytest.mark.parametrize("command", ["cat /proc/locks", "cat /proc/net/tcp6", "ss -x"])
+def test_a_list_of_locks_or_sockets_is_reported(lab: Any, command: str) -> None:
     said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"{command} >/dev/null"], 1000, check=True)
-    assert said.stderr.count(f"has listed the {what} on n2") == 1
+    assert said.stderr.count("has listed the file locks or sockets on n2") == 1
 
 
 @pytest.mark.thorough

@@ -13,7 +13,7 @@ from mig.cell.resources.local_calls import NOT_CRIU
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
-from mig.pids.proc_filter import foreign_name, foreign_path
+from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
@@ -24,32 +24,28 @@ _LOOKUPS = {
 }  # fmt: skip
 """The system calls by which programs look up a process in /proc, with the name of their path argument."""
 _OPENS = ("openat", "open")
-_IS_PROC = 'filename.ustring == "/proc" || filename.ustring == "/proc/"'
-_ENTRIES = {**dict.fromkeys(_OPENS, _IS_PROC), "chdir": 'filename.ustring ~ "/proc*" || filename.ustring == "proc"'}
-"""The calls that make /proc the start of relative paths."""
-_SOCKET_TABLES = " || ".join(f'filename.ustring ~ "/proc*/net/{name}"' for name in ("tcp", "tcp6", "udp", "udp6", "unix"))
+_ENTRIES = {**dict.fromkeys(_OPENS, ("/proc", "/proc/")), "chdir": ("/proc", "/proc/*", "proc")}
+"""The paths by which these calls make /proc the start of relative paths."""
+_SOCKET_TABLES = [f"/proc*/net/{name}" for name in ("tcp", "tcp6", "udp", "udp6", "unix")]
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
 
 class _Lookups:
     """Detects lookups of /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`.
 
-    A filter cannot see where a relative path starts. So one that looks like a PID counts only if the guest has also entered /proc.
+    Entering /proc counts as one. Checking the relative paths instead would double the events, each of which slows every context switch.
     """
 
     def __init__(self, cgroup: Path, own: list[PidRange], *, has_entered: bool) -> None:
-        self._cgroup, self._own = str(cgroup), own
-        self._seen = {"entry"} if has_entered else set()
+        self._cgroup, self._own, self._is_seen = str(cgroup), own, has_entered
         self._counters = self._open()
 
-    def _open(self) -> list[tuple[str, Counter]]:
-        wanted = [("entry", call, f"({condition}) && {NOT_CRIU}") for call, condition in _ENTRIES.items()]
-        for kind, build in (("absolute", foreign_path), ("relative", foreign_name)):
-            conditions = {argument: f"{build(self._own, argument)} && {NOT_CRIU}" for argument in set(_LOOKUPS.values())}
-            wanted += [(kind, call, conditions[argument]) for call, argument in _LOOKUPS.items()]
+    def _open(self) -> list[Counter]:
+        kinds = {call: (argument, _ENTRIES.get(call, ())) for call, argument in _LOOKUPS.items()}
+        conditions = {kind: f"{foreign_path(self._own, *kind)} && {NOT_CRIU}" for kind in set(kinds.values())}
         with contextlib.ExitStack() as stack:
-            made = ((kind, Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup)) for kind, call, condition in wanted)
-            counters = [(kind, stack.enter_context(contextlib.closing(counter))) for kind, counter in made]
+            made = (Counter(f"syscalls/sys_enter_{call}", conditions[kind], cgroup=self._cgroup) for call, kind in kinds.items())
+            counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
             stack.pop_all()
         return counters
 
@@ -57,20 +53,17 @@ class _Lookups:
         before, self._own = merge(self._own), merge([*self._own, *pids])
         if self._counters and self._own != before:
             with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
-                counters, seen = self._open(), self._kinds()
+                counters, is_seen = self._open(), self.read()
                 self.close()
-                self._counters, self._seen = counters, seen
-
-    def _kinds(self) -> set[str]:
-        return self._seen | {kind for kind, counter in self._counters if counter.read()}
+                self._counters, self._is_seen = counters, is_seen
 
     def read(self) -> bool:
-        return "absolute" in (seen := self._kinds()) or {"entry", "relative"} <= seen
+        return self._is_seen or any(counter.read() for counter in self._counters)
 
     def close(self) -> None:
-        self._seen = set()
+        self._is_seen = False
         while self._counters:
-            self._counters.pop()[1].close()
+            self._counters.pop().close()
 
 
 _Detector = Counter | ListingDetector | _Lookups
@@ -105,10 +98,11 @@ class CallWarnings:
 
     def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
         """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""
-        tables = [(call, 'filename.ustring == "/proc/locks"', "file locks") for call in _OPENS]
-        tables += [*((call, _SOCKET_TABLES, "sockets") for call in _OPENS), ("socket", _SOCK_DIAG, "sockets")] * sockets
-        for call, condition, what in tables:
-            warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
+        paths = " || ".join(f'filename.ustring ~ "{glob}"' for glob in ["/proc/locks", *_SOCKET_TABLES * sockets])
+        conditions = dict.fromkeys(_OPENS, f'filename.ustring ~ "/proc*" && ({paths})') | ({"socket": _SOCK_DIAG} if sockets else {})
+        what = "file locks or sockets" if sockets else "file locks"
+        warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
+        for call, condition in conditions.items():
             with contextlib.suppress(OSError):  # watch_processes reports a kernel without such filters
                 self._detectors.append((Counter(f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning))
 

@@ -3,7 +3,7 @@
 import random
 from fnmatch import fnmatchcase
 
-from mig.pids.proc_filter import foreign_name, foreign_path, patterns
+from mig.pids.proc_filter import foreign_path, patterns
 from mig.pids.ranges import PidRange
 
 
@@ -21,4 +21,4 @@ def test_any_number_of_ranges_is_covered():
         ranges = [PidRange(first := chance.randint(1, 1 << 22), first + chance.choice([0, 32767])) for _ in range(count)]
         globs = patterns(ranges)
         assert all(any(fnmatchcase(str(pid), g) for g in globs) for r in ranges for pid in r)
-        assert len(foreign_path(ranges)) < 4000 and len(foreign_name(ranges)) < 4000
+        assert len(foreign_path(ranges, also=["/proc", "/proc/*", "proc"])) < 4000
