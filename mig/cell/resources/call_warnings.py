@@ -26,6 +26,8 @@ _LOOKUPS = {
 _OPENS = ("openat", "open")
 _ENTRIES = {**dict.fromkeys(_OPENS, ("/proc", "/proc/")), "chdir": ("/proc", "/proc/*", "proc")}
 """The paths by which these calls make /proc the start of relative paths."""
+_NOT_PARASITE = {"open": ' && (flags != 0 || filename.ustring != "/proc")'}
+"""Omits the open of /proc by CRIU's parasite, which runs in the guest during each dump."""
 _SOCKET_TABLES = [f"/proc*/net/{name}" for name in ("tcp", "tcp6", "udp", "udp6", "unix")]
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
 
@@ -42,9 +44,10 @@ class _Lookups:
 
     def _open(self) -> list[Counter]:
         kinds = {call: (argument, _ENTRIES.get(call, ())) for call, argument in _LOOKUPS.items()}
-        conditions = {kind: f"{foreign_path(self._own, *kind)} && {NOT_CRIU}" for kind in set(kinds.values())}
+        paths = {kind: foreign_path(self._own, *kind) for kind in set(kinds.values())}
+        conditions = {call: f"{paths[kind]} && {NOT_CRIU}{_NOT_PARASITE.get(call, '')}" for call, kind in kinds.items()}
         with contextlib.ExitStack() as stack:
-            made = (Counter(f"syscalls/sys_enter_{call}", conditions[kind], cgroup=self._cgroup) for call, kind in kinds.items())
+            made = (Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup) for call, condition in conditions.items())
             counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
             stack.pop_all()
         return counters
