@@ -191,7 +191,7 @@ class Openers:
         _libc.fanotify_mark(self.fd, FAN_MARK_REMOVE, FAN_OPEN_PERM | FAN_CLOSE, AT_FDCWD, path.encode())
 
     def read(self) -> list[Event]:
-        """Return the queued events without blocking."""
+        """Return the queued events without blocking. Raises ``OSError`` if one is lost."""
         try:
             data = os.read(self.fd, 4096)
         except BlockingIOError:
@@ -202,6 +202,13 @@ class Openers:
             out.append(Event(fd, pid, bool(mask & FAN_OPEN_PERM), bool(mask & FAN_CLOSE_WRITE)))
             at += length
         return out
+
+    def read_or_skip(self) -> list[Event]:
+        """Like :meth:`read`, but skip an event for which we have no descriptor. The kernel denies such an open."""
+        try:
+            return self.read()
+        except OSError:
+            return []
 
     def allow(self, fd: int) -> None:
         """Let the blocked open of a permission event proceed, and close the event's ``fd``."""

@@ -43,7 +43,7 @@ def _serve(group: openers.Openers, holders: dict[tuple[int, Key], str], warn: Ca
     with contextlib.closing(group):
         while holders:
             readable(group.fd)
-            for event in (e for e in group.read() if e.fd >= 0):
+            for event in (e for e in group.read_or_skip() if e.fd >= 0):
                 holder = event.pid, libc.identity(f"/proc/self/fd/{event.fd}")
                 if holder in holders:
                     if not _has_open(*holder):

@@ -390,7 +390,7 @@ class SharingTracker:
             if self._end in ready:
                 break
             if self._events is not None and self._events.fd in ready:
-                for e in self._events.read():
+                for e in self._events.read_or_skip():
                     self._on_event(self._events, e)
             if self._changes.fd in ready:
                 if time.monotonic() - self._changes.checked_at > REQUEST_S:

@@ -218,8 +218,11 @@ def test_a_write_whose_event_is_lost_counts_too(s: Scene) -> None:
     with s.f.open("r+b", buffering=0) as f:
         s.write(b"job", 98)
         limits = resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE)
-        resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE, (3, limits[1]))  # fanotify drops an event for which it has no descriptor
+        free = min(set(range(1000)) - set(map(int, os.listdir(f"/proc/{s.home.pid}/fd"))))
+        resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE, (free, limits[1]))  # fanotify drops an event for which it has no descriptor
         f.write(b"other")
+        with contextlib.suppress(PermissionError):  # a dropped open is denied, and later ones must not hang
+            s.f.read_bytes()
         until(lambda: any(r.Seen.at(Path(s.log, "1/seen").read_bytes(), slot).shared for slot in (1, 2)), "it is noted")
         resource.prlimit(s.home.pid, resource.RLIMIT_NOFILE, limits)
     s.refuses(power=True)
