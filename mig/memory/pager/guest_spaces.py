@@ -145,8 +145,8 @@ class GuestSpaces:
             while uffd.changing(fd):  # no page can be placed anyway
                 try:
                     more = self.log.read(fd)
-                except OSError:
-                    break
+                except OSError:  # a fork's event needs a descriptor
+                    more = []
                 events += more
                 if not more:
                     time.sleep(_RETRY)
