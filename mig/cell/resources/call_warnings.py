@@ -106,8 +106,7 @@ class CallWarnings:
         what = "file locks or sockets" if sockets else "file locks"
         warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
         for call, condition in conditions.items():
-            with contextlib.suppress(OSError):  # watch_processes reports a kernel without such filters
-                self._detectors.append((Counter(f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning))
+            self._add(partial(Counter, f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning)
 
     def watch_signals(self, cgroup: Path, facts: ProcessFacts, relatives: Iterable[int]) -> None:
         """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``."""
