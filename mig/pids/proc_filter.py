@@ -39,5 +39,5 @@ def foreign_path(ranges: Iterable[PidRange], argument: str = "filename", also: I
         return "(" + " || ".join(f'{argument}.ustring ~ "{glob}"' for glob in globs) + ")"
 
     own = any_of(f"/proc/{glob}{rest}" for glob in patterns(ranges) for rest in ("", "/*"))
-    unusual = any_of(["//proc/[1-9]*", "/proc//[1-9]*", "/proc/*./[1-9]*", *also])
+    unusual = any_of(["//proc/[1-9]*", "/proc//[1-9]*", "/proc/*./[1-9]*", "proc/[1-9]*", "*./proc/[1-9]*", *also])
     return f"{any_of(['*proc*'])} && ({unusual} || ({any_of(['/proc/[1-9]*'])} && !{own}))"  # the first rejects most paths quickly

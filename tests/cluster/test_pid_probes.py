@@ -24,6 +24,7 @@ SEARCHES = [
     "(cd /proc && test -d $0)", "(cd /proc && cat ./$0/stat 2>&1)", "(cd /proc/self && test -e ../$0)", "(cd /proc/$0 2>&1)",
     "python3 -Sc \"import os; os._exit(not os.access('$0/stat', 0, dir_fd=os.open('/proc', os.O_PATH)))\"",
     "test -d /proc//$0", "test -d //proc/$0", "test -d /proc/./$0", "test -d /proc/self/../$0",
+    "cd /; test -d proc/$0", "cd /tmp; test -d ../proc/$0",
 ]  # fmt: skip
 
 
@@ -72,7 +73,7 @@ def test_a_lookup_of_its_own_process_is_not(lab: Any) -> None:
 
 @pytest.mark.thorough
 def test_nor_is_a_relative_path_outside_proc(lab: Any) -> None:
-    script = "cd /tmp; test ! -e 7/stat -a ! -e proc/7 -a ! -e /tmp/proc/7"
+    script = "cd /tmp; test ! -e 7/stat -a ! -e /tmp/proc/7"
     assert lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", f"test -d /.cell || exit; {script}"], 1000, check=True).stderr == ""
 
 
