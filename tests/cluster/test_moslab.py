@@ -21,6 +21,7 @@ from omtools.moslab import lab as labs
 
 from mig.errors import BadInput
 from mig.kernel import cgroup
+from tests.support.lab.helpers import GUESTS, PYTHON
 from tests.support.waiting import first
 
 MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
@@ -506,3 +507,12 @@ def test_nodes_have_their_own_uptime_and_a_boot_empties_tmp(own_lab: Any) -> Non
     lab.moslab("start", "n2", "--no-wait", check=True)
     assert days("n2") == [0, 0]
     assert not lab.path("n2", "/tmp/scratch").exists() and lab.path("n2", "/var/tmp/kept").exists()
+
+
+@pytest.mark.thorough
+def test_a_node_loses_power_while_a_thread_waits_for_its_own_root(own_lab: Any) -> None:
+    lab = own_lab(nodes=1)
+    pid = lab.spawn("n1", [PYTHON, f"{GUESTS}/stuck_in_fuse.py"], 0)
+    lab.wait_for(lambda: lab.output("n1", pid) == "stuck\n", "the thread waits")
+    lab.kill("n1")
+    assert json.loads(lab.moslab("status", "--json", check=True).stdout)["nodes"][0]["state"] == "off"

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from pathlib import Path
 
 from mig.kernel import cgroup, mounts
@@ -20,6 +21,7 @@ from omtools.moslab.lab import Lab, Node
 PERIOD_US = 10_000
 WORK = "work"
 """Name of the child of a node's v1 cgroup that carries the quota."""
+_HOMEFS = re.compile(rb"^\d+ \d+ 0:(\d+) .* - fuse\.homefs ", re.MULTILINE)
 _LAUNCH = "launch"
 """Leaf for the processes of ``moslab up`` itself: v2 allows members beside limited groups in leaves only."""
 
@@ -96,9 +98,10 @@ def _kill(group: cgroup.Cgroup) -> None:
 
 
 def _abort_mounts(tid: int) -> None:
-    for _, m in mounts.parse_info(Path(f"/proc/{tid}/mountinfo").read_bytes()):
-        if m.kind == "fuse.homefs" and (device := mounts.device(tid, m.where)) and m.where != "/":
-            Path(f"/proc/{tid}/root/sys/fs/fuse/connections/{os.minor(device)}/abort").write_text("1")
+    """Abort the homefs mounts of a thread. Its root may be one of them, so no path through that is used."""
+    for minor in set(_HOMEFS.findall(Path(f"/proc/{tid}/mountinfo").read_bytes())):
+        with open(mounts.open_in("fusectl", f"{int(minor)}/abort", os.O_WRONLY), "w") as abort:
+            abort.write("1")
 
 
 def kill_node(lab: Lab, node: Node) -> None:
