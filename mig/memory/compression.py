@@ -32,6 +32,8 @@ WINDOW = 1 << 20
 """Bytes over which the link's throughput is measured: much more than the kernel's socket buffers absorb at once."""
 HELD_UP = 0.3
 """The fraction of a measurement window that the sender must spend blocked for the link to count as the bottleneck."""
+LIFETIME = 4
+"""Windows without that after which the link is measured again with raw chunks. It doubles each time."""
 
 
 _Buffer = bytes | bytearray | memoryview
@@ -107,13 +109,15 @@ class CodecChooser:
         self.link = limit
         """The link's measured throughput in bytes per second; 0 while unknown."""
         self.codecs = {Codec.LZ4: Measured(1e9, 2.0), Codec.ZSTD: Measured(5e8, 3.0)}
-        self._chunks = 0
+        self._chunks = self._unconfirmed = 0
+        self._lifetime = LIFETIME
         self._bytes, self._waited, self._since = 0, 0.0, -1.0
 
     def sent(self, size: int, waited: float, now: float) -> None:
         """Record that ``size`` bytes were sent at ``now``, after the sender was blocked for ``waited`` seconds.
 
-        A window in which the sender was blocked shows the link's throughput. Any other window gives only a lower bound.
+        A window in which the sender was blocked shows the link's throughput. Any other window gives only a lower bound, which is no
+        reason to compress. Compression itself can keep the link idle, so an estimate expires unless it is confirmed.
         """
         if self._since < 0:
             self._since = now - waited
@@ -123,9 +127,14 @@ class CodecChooser:
         if self._bytes < WINDOW or took <= 0:
             return
         rate = self._bytes / took
-        if self._waited < HELD_UP * took:
-            rate = max(rate, self.link)
-        self.link += (0.5 if self.link else 1.0) * (rate - self.link)
+        self._unconfirmed += 1
+        if self._waited >= HELD_UP * took:
+            self.link += (0.5 if self.link else 1.0) * (rate - self.link)
+            self._unconfirmed = 0
+        elif self.link and self._unconfirmed >= self._lifetime:
+            self.link, self._lifetime = self.limit, 2 * self._lifetime
+        elif self.link:
+            self.link += 0.5 * max(0.0, rate - self.link)
         if self.limit:
             self.link = min(self.link, self.limit)
         self._bytes, self._waited, self._since = 0, 0.0, now

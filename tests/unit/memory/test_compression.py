@@ -81,9 +81,30 @@ def test_the_rate_of_the_link() -> None:
     assert 9e6 < c.link < 11e6
     for _ in range(1000):
         now += 0.01
-        c.sent(1_000_000, 0.0, now)
+        c.sent(1_000_000, 0.009, now)
     assert c.link > 90e6
     assert CodecChooser(free_core=True, limit=1e6).link == 1e6
+
+
+def test_a_sender_that_never_waits_for_the_link_does_not_compress() -> None:
+    c = CodecChooser(free_core=True)
+    for n in range(20):
+        c.sent(1 << 20, 0.0, n / 100)
+        assert c.next() == Codec.RAW
+
+
+@pytest.mark.parametrize(("link", "least", "most"), [(5e9, 0.0, 0.05), (118e6, 0.95, 1.0)], ids=["fast link", "gigabit"])
+def test_compression_outlasts_one_stall_only_on_a_slow_link(link: float, least: float, most: float) -> None:
+    c, now, compressed = CodecChooser(free_core=True), 1.0, 0
+    c.sent(1 << 20, 0.02, now)
+    for _ in range(1000):
+        if (codec := c.next()) == Codec.RAW:
+            c.sent(1 << 20, waited := (1 << 20) / link, now := now + waited)
+        else:
+            c.codecs[codec].note(1 << 20, 1 << 18, 0.003)
+            c.sent(1 << 18, 0.0, now := now + 0.003)
+            compressed += 1
+    assert least <= compressed / 1000 <= most
 
 
 def test_before_the_link_is_known_nothing_is_packed_then_each_codec_is_tried_once() -> None:
