@@ -351,10 +351,11 @@ class PageServer:
         self._all(last)
 
     def _push_all(self, push: Pusher, todo: SendQueue) -> None:
-        least = WIDEST if self.copies else CHUNK  # nobody demands a page of a copy
-        half, size = todo.bytes // 2, least
+        half, size, faults_seen = todo.bytes // 2, CHUNK, todo.faults
         while chunk := self._take(todo, size):
-            size = least if push.send(chunk) else min(2 * size, WIDEST)  # nothing that a demanded page could have to wait behind
+            # Large chunks cost less CPU time, but delay the readahead after a fault.
+            delays_guest = push.send(chunk) and todo.faults != faults_seen
+            size, faults_seen = max(CHUNK, size // 2) if delays_guest else min(2 * size, WIDEST), todo.faults
             if half and faults.enabled and todo.bytes < half:
                 faults.reach_blocking(Fault.MID_POSTCOPY)
                 half = 0

@@ -11,13 +11,15 @@ from typing import Protocol
 
 from mig.kernel import pagemap
 from mig.memory import frames
-from mig.memory.frames import CHUNK, PAGE, Kind, Range
+from mig.memory.frames import PAGE, Kind, Range
 from mig.memory.ranges import intersect, subtract
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.sender import Sender
 
 SPARSE = 2
 """A chunk whose pieces span at most this many times its size is read as one range, which is cheaper than one read for each piece."""
+_FRAME = 256 << 10
+"""The most bytes of memory in one frame. The pager serves no fault while it installs them."""
 _NOTES = 16 << 10
 """Bytes of frames without contents that are sent together."""
 
@@ -151,8 +153,8 @@ class Pusher:
         self.flush()
         sent = False
         for x, y in intersect(found[Part.SEND], pieces):
-            for at in range(x, y, CHUNK):
-                self.bytes += self.sender.send(Kind.DATA, index, at, memoryview(contents)[at - a : min(at + CHUNK, y) - a])
+            for at in range(x, y, _FRAME):
+                self.bytes += self.sender.send(Kind.DATA, index, at, memoryview(contents)[at - a : min(at + _FRAME, y) - a])
                 sent = True
         return sent
 

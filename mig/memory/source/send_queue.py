@@ -35,6 +35,8 @@ class SendQueue:
         left, warm = _by_process(ranges), _by_process(hot)
         self._orders = {process: PushOrder(known, [warm.get(process, ())]) for process, known in left.items()}
         self._last = next(iter(self._orders), -1)
+        self.faults = 0
+        """The number of calls of :meth:`fault`."""
 
     @property
     def bytes(self) -> int:
@@ -43,6 +45,7 @@ class SendQueue:
 
     def fault(self, process: int, addr: int) -> None:
         """Record that a page was sent on demand, so that the pages after it come next."""
+        self.faults += 1
         if process in self._orders:
             self._orders[process].demanded(addr)
             self._last = process
