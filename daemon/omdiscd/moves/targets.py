@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import time
 from collections.abc import Callable
 
-from mig import timeouts, wire
+from mig import timeouts
 from mig.config import Config
 from mig.cpu import compatibility
 from mig.cpu.features import Abilities
@@ -18,8 +17,8 @@ from mig.errors import BadInput
 from mig.messages.message import M, Message, read
 from mig.messages.nodes import AskEvents, AskInfo, AskProcesses, Consider, Considered, Events, Info, Processes, Reserve, Reserved, Unknown
 from mig.model import NodeInfo, ProcessFacts
-from mig.trust import links
 from omdiscd.load.node_facts import restores
+from omdiscd.moves.connections import ConnectionPool
 
 _UNSEEN = 1.0
 """Seconds by which a node's entry may lag behind its real load: one sampling interval."""
@@ -41,6 +40,7 @@ class Targets:
         self.config, self.nodes, self.me = config, nodes, me
         # every field of Knobs is a key of the configuration
         self.measured = Measured(Knobs(**{f.name: getattr(config, f.name) for f in dataclasses.fields(Knobs)}))
+        self.connections = ConnectionPool()
         self._sent: dict[int, list[tuple[float, float, int]]] = {}  # by node: when, threads, bytes
 
     @property
@@ -121,7 +121,7 @@ class Targets:
 
     async def has_room(self, n: NodeInfo, mem: int) -> bool:
         """Return whether node ``n`` has ``mem`` bytes free beyond the headroom, even if it is blocked. Use gossip if it does not answer."""
-        live = read(await self._request(n, AskInfo()), Info)
+        live = read(await self.connections.request(n, AskInfo()), Info)
         view = NodeView.of(live.node, extra_mem=live.reserved_mem) if live else NodeView.of(n)
         return view.fits(mem + self.config.mem_reserve)
 
@@ -129,7 +129,7 @@ class Targets:
         """Query the live state of node ``n``, counting all reservations except ``who``. Return None if it is silent or accepts no
         guests.
         """
-        live = read(await self._request(n, AskInfo(who=who)), Info)
+        live = read(await self.connections.request(n, AskInfo(who=who)), Info)
         if live is None or not live.node.accepting:
             return None
         return NodeView.of(live.node, extra_k=live.reserved_k, extra_mem=live.reserved_mem)
@@ -139,7 +139,7 @@ class Targets:
 
         Return the reasons for a refusal (empty on success), and whether a retry in a moment would succeed.
         """
-        m = await self._request(n, Reserve(who=who, k=k, mem=mem, start=start))
+        m = await self.connections.request(n, Reserve(who=who, k=k, mem=mem, start=start))
         if m is None:
             return [f"{n.name} does not answer"], False
         reply = read(m, Reserved) or Reserved(ok=False)
@@ -150,34 +150,20 @@ class Targets:
 
     async def consider(self, n: NodeInfo, facts: ProcessFacts) -> list[str]:
         """Ask node ``n`` why it would refuse a process, without sending it. A node of an older version gives no reasons."""
-        m = await self._request(n, Consider(facts=facts, home=self.me()))
+        m = await self.connections.request(n, Consider(facts=facts, home=self.me()))
         if m is None:
             return [f"{n.name} does not answer"]
         return (read(m, Considered) or Considered()).reasons
 
     async def events(self, n: NodeInfo, question: AskEvents) -> Events | None:
         """Fetch the recent events of node ``n``, or None if it does not answer."""
-        return read(await self._request(n, question), Events)
+        return read(await self.connections.request(n, question), Events)
 
     async def processes(self, n: NodeInfo, question: AskProcesses) -> Processes | Unknown | None:
         """Return the processes of node ``n``; :class:`Unknown` if its version cannot list them, None if it does not answer."""
-        m = await self._request(n, question)
+        m = await self.connections.request(n, question)
         return read(m, Processes) or read(m, Unknown)
 
     async def ask_for(self, n: NodeInfo, question: Message, answer: type[M]) -> M | None:
         """Send ``question`` to node ``n``; return its reply if that is an ``answer``, else None."""
-        return read(await self._request(n, question), answer)
-
-    async def _request(self, n: NodeInfo, question: Message) -> wire.Map | None:
-        async def talk() -> wire.Map:
-            s = await links.connect(n.id, n.addr, n.port, timeout=timeouts.ASKED(n.patience))
-            try:
-                await wire.asend(s, **question.to_map())
-                return await wire.arecv(s)
-            finally:
-                s.close()
-
-        try:
-            return await asyncio.wait_for(talk(), timeouts.ASKED(n.patience))
-        except (OSError, EOFError, TimeoutError):
-            return None
+        return read(await self.connections.request(n, question), answer)
