@@ -233,6 +233,7 @@ class Daemon:
             self.owner.close()
             self.discovery.close()
             self.peers.close()
+            self.targets.connections.close()
             self.control.close()
             self.spawner.fork_server.close()
 
@@ -293,6 +294,7 @@ class Daemon:
 
     def _agent_gone(self, pid: int, state: GuestState | None) -> None:
         """Kill the deputy that a killed agent left behind, and report the guest as lost. An agent that exits normally leaves no deputy."""
+        self.balancer.candidates.steps.on_agent_gone(pid, state)
         if self.guests.parent_of(pid) is not None and not (state and state.nmigs):
             return  # it was not split off, so the agent of its guest still serves its deputy
         try:

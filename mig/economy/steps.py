@@ -33,12 +33,12 @@ class _History:
     steps: deque[Step] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     updated_at: float = 0.0
     pause: int = 0
-    """How many more steps must end at home before the next prediction."""
+    """How many more steps must end before the next prediction."""
     next_pause: int = SAMPLES
 
 
 class StepHistory:
-    """The latest steps that have run to their end on this node. Times are monotonic seconds."""
+    """The latest steps of this node that have run to their end. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._kinds: dict[Kind, _History] = {}

@@ -131,7 +131,8 @@ def test_balance_moves_to_where_it_runs_best_and_a_lock_holds(lab: Any) -> None:
 def test_steps_move_before_they_are_old_enough_for_their_age_to_tell(own_lab: Any) -> None:
     """A step that reaches ``min_age_s`` has about 0.2 s of CPU time left."""
     lab = own_lab("--cpus", "0.5", "--set", "min_age_s=6", "--set", "move_cpu_s=0.1", nodes=2)
-    step = "import time\nwhile time.process_time() < 0.8: sum(range(99999))"
+    # A move resets the CPU clock, and must not make the step longer.
+    step = "from time import process_time as t\ns = t()\nwhile s < 0.8: a = t(); sum(range(99999)); s += max(0, t() - a)"
     lab.spawn("n1", ["mosrun", "sh", "-c", f"seq 999 | xargs -P5 -n1 python3 -S -c '{step}'"], 1000)
 
     def young() -> list[dict[str, Any]]:

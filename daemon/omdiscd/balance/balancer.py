@@ -17,6 +17,7 @@ from mig.economy.manager import Ask, Dialogue, Enact
 from mig.economy.policies import Situation, make
 from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError
+from mig.memory.modes import WORTH_PRECOPY
 from mig.model import NodeInfo
 from mig.tasks import beat
 from omdiscd.balance.candidates import Candidates
@@ -180,9 +181,11 @@ class Balancer:
         p = self.sampler.table.processes.get(c.pid)
         start = p.start if p else 0
         step, has_arrived = self.candidates.steps.running.get(c.pid), False
+        # Post-copy shortens the pause, but its helpers and page faults would cost a short step more than the move saves.
+        memory = "full" if c.rss < WORTH_PRECOPY and self.candidates.steps.predict(c.pid) is not None else "auto"
         self.candidates.leaving(c.pid)
         try:
-            await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True)
+            await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True, memory=memory)
             self.candidates.moved(c.pid, start)
             has_arrived = True
         except BadInput as e:
@@ -192,7 +195,7 @@ class Balancer:
             log.warning("process %d (%s) did not go to %s: %s %s", c.pid, c.comm, to.name, e, "; ".join(reasons))
             self.candidates.failed(c.pid, start, (reasons or [str(e)]) if isinstance(e, CannotMove) else [])
         if step is not None:
-            self.candidates.steps.history.note_move(step.kind, has_arrived=has_arrived)
+            self.candidates.steps.note_move(step, has_arrived=has_arrived)
 
     def _reservation_key(self, pid: int) -> str:
         """Return the key under which capacity is reserved for process ``pid``."""

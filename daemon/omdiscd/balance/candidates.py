@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import Counter
 from dataclasses import replace
 
 from mig.config import Config
-from mig.economy.judge import DRAG_MAX, Candidate
+from mig.economy.judge import DRAG_MAX, NEW_S, Candidate
 from mig.errors import BadInput, MigError
 from mig.inspect.facts import gather
 from mig.kernel import procfs
@@ -121,11 +122,14 @@ class Candidates:
     def young_steps(self, runnable: float) -> list[Candidate]:
         """Return the steps that have most of their work ahead, and would reach ``min_age_s`` among ``runnable`` threads here."""
         me, found = self.sampler.info, []
+        busy = Counter(d.job.pid for d in self.steps.running.values() if d.is_runnable)
         for d in self.steps.running.values() if not (self.switches.stay or self.switches.lstay) else ():
             if not d.is_runnable or d.has_left or (step := self.steps.predict(d.pid)) is None or not _STARTUP_S <= d.cpu_s < step.cpu_s / 2:
                 continue
             if step.cpu_s * max(1.0, runnable / me.cpus) < self.config.min_age_s or d.comm in self.config.never:
                 continue
+            if d.job.placed and busy[d.job.pid] == 1 and step.cpu_s < NEW_S:
+                continue  # starting the next such job on a node that has become idle is cheaper than this move
             if d.pid not in self.reasons and self._is_admitted(d.job.uid):
                 found.append(
                     Candidate(

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from mig.economy import forecast
 from mig.economy.steps import Kind, Step, StepHistory
 from mig.kernel import procfs
+from mig.model import GuestState
 from mig.records import record
 from omdiscd.balance.forecasts import usage_of
 from omdiscd.load.procscan import PAGE, TICK
@@ -20,7 +21,7 @@ _IO_EVERY_S = 0.1
 
 @record()
 class Descendant:
-    """A process of a job, as of the last scan. ``has_left``: its move has begun, so its end says nothing about its length."""
+    """A process of a job, as of the last scan. ``has_left``: its move has begun, so only its agent can tell its length."""
 
     pid: int
     start: int
@@ -46,6 +47,7 @@ class Steps:
         self._jobs, self._is_guest = jobs, is_guest
         self.history = StepHistory()
         self.running: dict[int, Descendant] = {}
+        self._away: dict[int, Descendant] = {}
 
     def scan(self) -> None:
         """Update :attr:`running`, and record the processes that have ended."""
@@ -56,6 +58,17 @@ class Steps:
         for d in before.values():
             if self.running.get(d.pid) is not d and not (d.has_left or self._is_guest(d.pid) or _exists(d)):
                 self.history.add(now, d.kind, Step(d.cpu_s, d.drag))
+
+    def note_move(self, d: Descendant, *, has_arrived: bool) -> None:
+        """Record the outcome of a step's move."""
+        self.history.note_move(d.kind, has_arrived=has_arrived)
+        if has_arrived and not d.has_children and self._is_guest(d.pid):
+            self._away[d.pid] = d
+
+    def on_agent_gone(self, pid: int, state: GuestState | None) -> None:
+        """Record a step that has ended as a guest. The first steps of a job often all do."""
+        if (d := self._away.pop(pid, None)) is not None and state is not None and state.start == d.start:
+            self.history.add(time.monotonic(), d.kind, Step(max(d.cpu_s, state.cpu_s), d.drag))
 
     def clear(self) -> None:
         """Forget the running processes, because no scans follow for a while."""

@@ -70,6 +70,7 @@ class Terminator:
             reported = 0
             await g.event("end", "ended", status=self._report.status(0), reason=self._report.warnings or "its last process has exited")
         else:
+            await g.watchers.changed()  # the balancer predicts the next step from this one's CPU time
             await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
         await self._end_deputy(reported)
         self.has_exited = True
