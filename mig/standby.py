@@ -22,7 +22,7 @@ from mig import losses, process_names, spawn, wire
 from mig.kernel import libc, priority, procfs
 from mig.kernel.ready import readable
 from mig.messages.migration import KeepersRequest
-from mig.messages.standby import Idle, Wake
+from mig.messages.standby import Idle, Mounted, Wake
 from mig.model import NodeInfo
 
 log = logging.getLogger(__name__)
@@ -78,6 +78,12 @@ class Standby:
     def is_offered(self) -> bool:
         """Whether omdiscd may want this helper for another guest."""
         return self._sock is not None and not readable(self._sock, seconds=0)
+
+    def announce(self, mount: str) -> None:
+        """Tell omdiscd which mount of home's files this keeper has."""
+        if self._sock is not None:
+            with contextlib.suppress(ConnectionError):
+                self._sock.send(wire.dumps(Mounted(mount=mount).to_map()))  # atomic: a packet
 
     def wait(
         self, key: str, *, fds: Collection[int], children: Collection[int], threads: Collection[str], until: Collection[int]

@@ -118,6 +118,8 @@ HELPER = Work(20.0)
 """Timeout for a helper to import its modules and appear. It restarts while the helper makes progress (:mod:`mig.progress`)."""
 FORK = Work(5.0)
 """Timeout for the fork server to fork a helper, which takes 2 ms."""
+STANDBY = Work(0.5)
+"""How long a job waits for a helper that is cleaning up after its last guest. A new helper, with empty caches, costs about as much."""
 BETTER_PLACE = Work(5.0)
 """How long a new job waits at home for a better node that is busy with other starts."""
 HOLDER = Work(10.0)

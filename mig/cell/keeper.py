@@ -333,7 +333,7 @@ class Keeper(RunningKeeper):
         await source.close()
 
 
-def _serve(given: dict[str, str], parked: mount.FuseMount | None) -> tuple[str, mount.FuseMount | None]:
+def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Standby) -> tuple[str, mount.FuseMount | None]:
     """Be the keeper of one guest. Return the key of the guests that may follow, and the mount for them. Raises :class:`MigError`."""
     with os.fdopen(int(given["--request"]), "rb") as f:
         f.seek(0)
@@ -360,6 +360,8 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None) -> tuple[str, 
             wire.send(conn, **Failed(error=error.to_wire()).to_map())
         keeper.close()
         sys.exit(error.exit_code)
+    if parked is None:
+        standby.announce(keeper.mount_id)
     eventloop.run(keeper.serve())
     if keeper.parked is not None:
         keeper.network.destroy()
@@ -380,7 +382,7 @@ def main() -> None:
     if standby.is_offered:
         tracepoints.keep_registered()
     while given is not None:
-        key, parked = _serve(given, parked)
+        key, parked = _serve(given, parked, standby)
         if parked is None:
             return
         links.retain(parked.links)

@@ -22,6 +22,13 @@ class Wake(Message, op="wake", by="omdiscd"):
 
 
 @record(frozen=True, kw_only=True)
+class Mounted(Message, op="mounted", by="the keeper"):
+    """The keeper has this mount of home's files. A request that names it may arrive before the keeper is idle."""
+
+    mount: str
+
+
+@record(frozen=True, kw_only=True)
 class Idle(Message, op="idle", by="the helper", answered=(Wake,)):
     """The helper's guest has exited, and nothing of it is left."""
 

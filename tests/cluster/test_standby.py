@@ -194,6 +194,15 @@ def test_a_later_job_moves_on_takes_a_checkpoint_and_comes_home(lab: Any) -> Non
     assert lines == [str(n) for n in range(len(lines))]
 
 
+@pytest.mark.thorough
+def test_jobs_that_follow_each_other_at_once_share_two_sets_of_helpers(own_lab: Any) -> None:
+    lab = own_lab("--set", "standby_s=600", "--set", "patience=30", nodes=2)
+    lab.run("n1", "for i in 1 2 3 4; do mosrun -N n2 true & mosrun -N n2 true; wait; done", USER, check=True)
+    lab.wait_for(lambda: not [h for h in helpers(lab) if h.guest], "all helpers are idle or gone")
+    assert len(lab.events("n1", kind="move", outcome="arrived")) == 8
+    assert len(idle(lab, "n1")) <= 2
+
+
 VICTIMS = [("n2", ""), ("n1", ""), ("n1", FILE_SERVER), ("n1", "mig-relay"), ("n2", "mig-relay")]
 
 

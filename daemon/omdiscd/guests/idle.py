@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from mig import wire
+from mig import timeouts, wire
 from mig.messages.message import read
-from mig.messages.standby import Idle, Wake
+from mig.messages.standby import Idle, Mounted, Wake
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +39,16 @@ class IdleHelpers:
         self.seconds, self._on_idle = seconds, on_idle
         self._sockets: dict[int, socket.socket] = {}
         self._idle: dict[int, _Idle] = {}  # the oldest first
+        self._links: dict[int, str] = {}  # an agent's key, or a keeper's mount
+        self._changed = asyncio.Event()
 
     def __contains__(self, pid: int) -> bool:
         return pid in self._idle
 
-    def add(self, pid: int, sock: socket.socket) -> None:
-        """Take ownership of the socket of a helper that has just started."""
+    def add(self, pid: int, sock: socket.socket, key: str) -> None:
+        """Take ownership of the socket of a helper that has just started for a guest with ``key``."""
         sock.setblocking(False)
-        self._sockets[pid] = sock
+        self._sockets[pid], self._links[pid] = sock, key
         asyncio.get_running_loop().add_reader(sock, self._on_readable, pid)
 
     def _on_readable(self, pid: int) -> None:
@@ -53,13 +56,32 @@ class IdleHelpers:
             packet = self._sockets[pid].recv(_PACKET)
         except ConnectionError:
             packet = b""
-        if (idle := read(wire.unpack(packet), Idle) if packet else None) is None:
-            self.dismiss(pid)
-            return
-        self._idle[pid] = _Idle(idle.key, time.monotonic(), asyncio.get_running_loop().call_later(self.seconds(), self.dismiss, pid))
+        match read(wire.unpack(packet), Idle, Mounted) if packet else None:
+            case Idle(key=key):
+                self._add_idle(pid, key)
+            case Mounted(mount=mount):
+                self._links[pid] = mount
+            case _:
+                self.dismiss(pid)
+
+    def _add_idle(self, pid: int, key: str) -> None:
+        self._changed.set()
+        self._idle[pid] = _Idle(key, time.monotonic(), asyncio.get_running_loop().call_later(self.seconds(), self.dismiss, pid))
         self._on_idle(pid)
         if len(self._idle) > MOST:
             self.dismiss(next(iter(self._idle)))
+
+    def of_link(self, link: str) -> set[int]:
+        """Return the agents with the key ``link``, or the keeper with that mount, whether idle or not."""
+        return {pid for pid, its in self._links.items() if its == link} if link else set()
+
+    async def wait_for(self, finishing: Callable[[], Collection[int]]) -> None:
+        """Wait until one of the helpers that ``finishing`` returns is idle, or none is left, but at most ``timeouts.STANDBY``."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeouts.STANDBY()):
+                while (pids := finishing()) and self._idle.keys().isdisjoint(pids):
+                    self._changed.clear()
+                    await self._changed.wait()
 
     def wake(self, key: str, wake: Wake, fds: list[int]) -> int:
         """Give the next guest to a helper with this key, and return its PID; 0 if there is none.
@@ -86,3 +108,5 @@ class IdleHelpers:
         if (sock := self._sockets.pop(pid, None)) is not None:
             asyncio.get_running_loop().remove_reader(sock)
             sock.close()
+            del self._links[pid]
+            self._changed.set()

@@ -73,6 +73,8 @@ class Spawner:
         if link := self._guests.agent(pid):
             return link
         await self.ready(tell)
+        if len(self.idle.of_link(key)) > 1:  # consecutive jobs alternate between two agents, so that none of them waits
+            await self.idle.wait_for(lambda: self._without_guest(key))
         logfile = paths.LOGS / f"agent-{pid}.log"
         options = {"--pid": str(pid)} | ({standby.KEY: key} if key else {})
         fds = {} if starter is None else {STARTER_OPTION: starter.fileno()}
@@ -88,23 +90,36 @@ class Spawner:
             hint=f"its log is {logfile}",
         )
 
+    def _without_guest(self, key: str) -> set[int]:
+        """Return the agents with ``key`` that are idle, or cleaning up after a guest that has exited."""
+        agents = self.idle.of_link(key)
+        served = [*self._agents.items(), *((a.state.pid, a.state.helper) for a in self._guests.agents() if a.state)]
+        return agents - {agent for pid, agent in served if agent in agents and procfs.state(pid) not in (None, "Z")}
+
     async def _wait_for_agent(self, pid: int, child: int) -> Link | None:
         """Wait until ``child``, the new agent of process ``pid``, reports its state, and return its connection. Return None if it exits
         first.
         """
-        began = time.monotonic()
+        began, path = time.monotonic(), paths.AGENTS / f"{pid}.sock"
         while child in self.pids:
             if (link := self._guests.agent(pid)) is not None:
                 await link.known.wait()
                 if link.state is not None:
                     return link
-            self._guests.look()
+            elif os.access(path, os.F_OK):
+                self._guests.look()
+                if self._guests.agent(pid) is not None:
+                    continue
             await asyncio.sleep(0.002 if time.monotonic() - began < 0.2 else 0.01)  # an idle node needs up to 0.1 s
         return None
 
     def starting(self, pid: int) -> bool:
         """Return whether an agent that this daemon started for ``pid`` is still running."""
         return self._agents.get(pid) in self.pids
+
+    async def wait_for_keeper(self, mount: str) -> None:
+        """Wait until the keeper that has ``mount`` has cleaned up after its last guest. A new one would start with empty caches."""
+        await self.idle.wait_for(lambda: self.idle.of_link(mount))
 
     def keeper(self, conn: socket.socket, request: KeepersRequest) -> int:
         """Hand a source's connection and its request to a new keeper; returns its pid.  Our copy of ``conn`` may be closed then."""
@@ -131,7 +146,7 @@ class Spawner:
                 fds = fds | {standby.OPTION: theirs.fileno()}
             pid = self.start(module, [str(word) for pair in (*options.items(), *fds.items()) for word in pair], logfile, (*fds.values(),))
             if ours is not None:
-                self.idle.add(pid, socket.socket(fileno=ours.detach()))
+                self.idle.add(pid, socket.socket(fileno=ours.detach()), key)
             return pid
 
     def _on_idle(self, helper: int) -> None:

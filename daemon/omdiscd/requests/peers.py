@@ -290,6 +290,7 @@ class PeerServer:
     async def _receive_guest(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
         try:
             await self.spawner.ready()
+            await self.spawner.wait_for_keeper(asked.mount or "")
             await self._prepare(conn, asked, peer)
         except OSError as e:
             await wire.asend(conn, **Failed(error=failure("no keeper could be started", e).to_wire()).to_map())
