@@ -20,7 +20,7 @@ from mig import timeouts, wire
 from mig.messages.message import Message
 from mig.messages.watch import Event, Failed, State, Watch
 from mig.model import GuestState
-from mig.tasks import Tasks, lasting
+from mig.tasks import Tasks, beat, lasting
 
 log = logging.getLogger(__name__)
 
@@ -72,13 +72,13 @@ class ControlSocket:
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(1)
+            await beat(1)
             await self.changed()
 
     async def _send(self, s: socket.socket, m: wire.Map) -> None:
         try:
-            async with self._locks[s]:
-                await asyncio.wait_for(wire.asend(s, **m), timeouts.LOCAL())
+            async with self._locks[s], asyncio.timeout(timeouts.LOCAL()):
+                await wire.asend(s, **m)
         except (OSError, TimeoutError, KeyError):
             self._watching.discard(s)
             with contextlib.suppress(OSError):

@@ -14,6 +14,8 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 
+POLL_S = 0.2
+"""The interval of the frequent checks in agents and keepers. Those with multiples of it share their wakeups."""
 _PHASE = random.random()
 """A random offset of up to a second, so that several daemons on one machine, as in the lab, do not wake at once."""
 
@@ -29,6 +31,35 @@ def until_beat(now: float, interval: float) -> float:
 async def beat(interval: float) -> None:
     """Sleep until the next multiple of ``interval``, so that periodic tasks share one wakeup. Wakeups are most of an idle daemon's cost."""
     await asyncio.sleep(until_beat(asyncio.get_running_loop().time() + _PHASE, interval))
+
+
+async def poll(condition: Callable[[], object], interval: float, event: asyncio.Event | None = None) -> None:
+    """Wait until ``condition`` holds at a :func:`beat`, or until ``event`` is set, which it is afterwards. Raises what ``condition`` does.
+
+    The checks are plain timer callbacks, which cost a fraction of resuming a task.
+    """
+    loop, done, errors = asyncio.get_running_loop(), event or asyncio.Event(), list[Exception]()
+
+    def schedule() -> asyncio.TimerHandle:
+        return loop.call_later(until_beat(loop.time() + _PHASE, interval), check)
+
+    def check() -> None:
+        nonlocal timer
+        try:
+            if not done.is_set() and not condition():
+                timer = schedule()
+                return
+        except Exception as e:
+            errors.append(e)
+        done.set()
+
+    timer = schedule()
+    try:
+        await done.wait()
+    finally:
+        timer.cancel()
+    if errors:
+        raise errors[0]
 
 
 @overload

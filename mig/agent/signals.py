@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import signal
 from collections.abc import Callable, Iterable
@@ -12,6 +11,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.resources.externals import Externals
 from mig.deputy import link
 from mig.messages import home
+from mig.tasks import POLL_S, poll
 
 GROUP_SIGNALS = {signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGHUP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGWINCH}
 """Signals that a terminal sends to a whole process group."""
@@ -70,6 +70,6 @@ class SignalForwarder:
     async def watch_sigstop(self) -> None:
         """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""
         while True:
-            await asyncio.sleep(0.25)
+            await poll(lambda: self._guest.life.word == "running" and self._deputy.is_stopped(), POLL_S)
             if self._guest.life.word == "running" and self._deputy.is_stopped():
                 self._send(home.Signal(sig=int(signal.SIGSTOP)))

@@ -9,7 +9,6 @@ neither drift nor a suspend of either machine shortens or lengthens a lease.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Callable
@@ -21,10 +20,9 @@ from mig.deputy import short_writes
 from mig.errors import MigError
 from mig.kernel.cgroup import Cgroup
 from mig.messages.home import AskMayRun, MayRun
+from mig.tasks import POLL_S, poll
 
 log = logging.getLogger(__name__)
-
-_CHECK_S = 0.25
 
 
 def clock() -> int:
@@ -75,7 +73,7 @@ class Lease:
                 self.enforce()
             except OSError as e:
                 log.warning("the guest can be neither frozen nor thawed: %s", e)
-            await asyncio.sleep(_CHECK_S)
+            await poll(lambda: self.given or self.paused or self.is_frozen, POLL_S)
 
     def enforce(self) -> None:
         """Freeze or thaw the guest according to its lease. Also called right after a checkpoint, which thaws the guest."""

@@ -246,7 +246,7 @@ class RunningKeeper(DestinationKeeper):
                 await asyncio.to_thread(self.tracers.offset_queries.poll)
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
-            await asyncio.sleep(1)
+            await beat(1)
 
     async def _wait_for_write_back(self) -> None:
         try:
@@ -313,7 +313,7 @@ class RunningKeeper(DestinationKeeper):
                     why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
                     about = {"pid": self.facts.pid, "comm": self.facts.comm, "home": self.home.name}
                     await self.watchers.event(t=time.time(), kind="limits", outcome="failed", reason=why, **about)
-            await asyncio.sleep(1)
+            await beat(1)
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
         """Kill the guest when the connection to home's file server is lost. Runs in a thread, because the event loop may block on a

@@ -8,7 +8,7 @@ import errno
 import os
 from collections.abc import Iterator
 
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 from mig.kernel.fullio import write_all
 
 KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
@@ -24,9 +24,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def rows(kind: str) -> Iterator[dict[str, int]]:
     """Yield the rows of /proc/sysvipc/``kind``, with each object's ID as ``id``. Empty if the kernel has no System V IPC."""
-    with contextlib.suppress(FileNotFoundError), open(f"/proc/sysvipc/{kind}") as f:
-        names = ["id" if name == _IDS[kind] else name for name in f.readline().split()]
-        for line in f:
+    with contextlib.suppress(FileNotFoundError):
+        head, *lines = procfs.read(f"/proc/sysvipc/{kind}").decode().splitlines()
+        names = head.replace(_IDS[kind], "id").split()
+        for line in lines:
             yield dict(zip(names, map(int, line.split()), strict=True))
 
 

@@ -117,7 +117,9 @@ class Recorder:
     def read(self, since_ns: int = 0) -> Iterator[Sample]:
         """Yield the recorded hits since that time, each CPU's latest first."""
         for ring in self._rings:
-            head = int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little") % self._ring_bytes
+            if not (head := int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little")):
+                continue  # it has never been written
+            head %= self._ring_bytes
             data, at = ring[mmap.PAGESIZE + head :] + ring[mmap.PAGESIZE : mmap.PAGESIZE + head], 0
             while at + _SAMPLE.size <= self._ring_bytes:
                 kind, size, pid, time_ns = _SAMPLE.unpack_from(data, at)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from mig.errors import CannotMove
 from mig.kernel import netlink
+from mig.kernel.fullio import write_all
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.migration import HomesNetwork
 from mig.network import loopback6, portset
@@ -162,8 +163,7 @@ def _ports(home: HomesNetwork) -> None:
     pool = portset.of(home.pool or [home.ports])
     ranges = portset.ranges(pool)
     others = ",".join(f"{first}-{last}" for first, last in portset.ranges(portset.ALL & ~pool))
-    Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text(others)
-    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{ranges[0][0]} {ranges[-1][1]}")
+    _set_sysctls("ipv4", ip_local_reserved_ports=others, ip_local_port_range=f"{ranges[0][0]} {ranges[-1][1]}")
 
 
 def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
@@ -182,17 +182,20 @@ def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
 
 def _settings(home: HomesNetwork, device: str) -> None:
     """Set the cell's sysctls, so that the kernel accepts packets with home's own addresses from the interface instead of as martians."""
-    v4, v6 = Path("/proc/sys/net/ipv4"), Path("/proc/sys/net/ipv6")
-    values = {
-        v4 / "conf" / device / "accept_local": 1, v4 / "conf" / device / "route_localnet": 1,
-        v4 / "conf" / device / "rp_filter": 0, v4 / "conf/all/rp_filter": 0,
-        v4 / "tcp_tw_reuse": 1, v4 / "ping_group_range": "0 2147483647",
-        v6 / "conf" / device / "accept_ra": 0, v6 / "conf" / device / "accept_dad": 0,
-        v6 / "conf" / device / "addr_gen_mode": 1, v6 / "conf" / device / "disable_ipv6": int(not _v6(home)),
-    }  # fmt: skip
-    for path, value in values.items():
-        if v4 in path.parents or v6.exists():
-            path.write_text(str(value))
+    _set_sysctls(f"ipv4/conf/{device}", accept_local=1, route_localnet=1, rp_filter=0)
+    _set_sysctls("ipv4/conf/all", rp_filter=0)
+    _set_sysctls("ipv4", tcp_tw_reuse=1, ping_group_range="0 2147483647")
+    if os.path.exists("/proc/sys/net/ipv6"):
+        _set_sysctls(f"ipv6/conf/{device}", accept_ra=0, accept_dad=0, addr_gen_mode=1, disable_ipv6=int(not _v6(home)))
+
+
+def _set_sysctls(directory: str, **values: int | str) -> None:
+    for name, value in values.items():
+        fd = os.open(f"/proc/sys/net/{directory}/{name}", os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            write_all(fd, str(value).encode())
+        finally:
+            os.close(fd)
 
 
 def _v6(home: HomesNetwork) -> bool:

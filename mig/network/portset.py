@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable
 
@@ -31,6 +32,11 @@ def of_ports(ports: Iterable[int]) -> int:
 
 def ranges(ports: int) -> list[Range]:
     """The set as ranges, in ascending order."""
+    return list(_ranges(ports))
+
+
+@functools.lru_cache(maxsize=4)  # an agent asks for its lease five times a second
+def _ranges(ports: int) -> list[Range]:
     changes = (ports ^ ports << 1).to_bytes(ports.bit_length() // 8 + 1, "little")  # a bit for each port that differs from the one below
     edges = [8 * byte.start() + bit for byte in _NOT_ZERO.finditer(changes) for bit in _BITS[byte[0][0]]]
     return [(first, end - 1) for first, end in zip(edges[::2], edges[1::2], strict=True)]

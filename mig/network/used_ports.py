@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import re
 import socket
 import struct
 from collections.abc import Container, Iterator
@@ -15,6 +17,7 @@ Bound = tuple[str, str, int]
 _BY_FAMILY, _DESTROY, _V6ONLY = 20, 21, 11
 _TIME_WAIT, _UNCONNECTED, _LISTEN, _BOUND_INACTIVE = 1 << 6, 1 << 7, 1 << 10, 1 << 13
 _ANY = 0x1FFE
+_IN_USE = re.compile(rb"TCP6?: inuse (-?\d+).*\nUDP6?: inuse (-?\d+)")
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 
@@ -93,13 +96,24 @@ def bind_tcp(address: str, port: int, *, reuse: bool) -> socket.socket:
     return s
 
 
-def counts(pid: int) -> tuple[int, int]:
-    """How many TCP sockets and how many UDP sockets have a port in the network namespace of ``pid``; takes microseconds."""
-    found = {"TCP": 0, "UDP": 0}
-    for name in ("sockstat", "sockstat6"):
-        with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{name}") as f:
-            for line in f:
-                word, _, figures = line.partition(": inuse ")
-                if (protocol := word.rstrip("6")) in found:
-                    found[protocol] += int(figures.split()[0])
-    return found["TCP"], found["UDP"]
+class SocketCounts:
+    """The numbers of sockets that have a port in the network namespace of process ``pid``, which lasts until :meth:`close`."""
+
+    def __init__(self, pid: int) -> None:
+        self._fds: list[int] = []
+        for name in ("sockstat", "sockstat6"):
+            with contextlib.suppress(FileNotFoundError):  # a kernel without IPv6
+                self._fds.append(os.open(f"/proc/{pid}/net/{name}", os.O_RDONLY | os.O_CLOEXEC))
+
+    def read(self) -> tuple[int, int]:
+        """Return the numbers for TCP and for UDP; takes microseconds."""
+        tcp = udp = 0
+        for fd in self._fds:
+            if found := _IN_USE.search(os.pread(fd, 4096, 0)):  # procfs returns all of a file that fits into a page
+                tcp, udp = tcp + int(found[1]), udp + int(found[2])
+        return tcp, udp
+
+    def close(self) -> None:
+        """Close the files; idempotent."""
+        while self._fds:
+            os.close(self._fds.pop())

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import json
 import logging
 import os
@@ -150,15 +151,22 @@ def _mark_overrun(table: _Table, cursor: int) -> None:
 def take_overrun() -> bool:
     """Return whether home has allocated PIDs from this process's ranges since the previous call."""
     try:
-        (paths.PIDS / f"overrun-{_own_key()}").unlink()
+        os.unlink(f"{paths.PIDS}/overrun-{_own_key()}")
     except FileNotFoundError:
         return False
     return True
 
 
 def _own_key() -> str:
-    me = pidfd.identity(os.getpid())
-    return f"{me.pid}-{me.start}"
+    return _key_of(os.getpid())
+
+
+@functools.lru_cache(maxsize=1)
+def _key_of(pid: int) -> str:
+    return f"{pid}-{procfs.stat(pid).start}"
+
+
+os.register_at_fork(after_in_child=_key_of.cache_clear)  # a descendant may get the same PID
 
 
 def _pids_in_use() -> set[int]:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from mig.tasks import lasting
+from mig.tasks import lasting, poll
 
 
 def test_a_part_that_fails_begins_anew(caplog: pytest.LogCaptureFixture) -> None:
@@ -28,3 +28,16 @@ def test_a_part_that_fails_begins_anew(caplog: pytest.LogCaptureFixture) -> None
 
     asyncio.run(run())
     assert len(caplog.records) == 2
+
+
+def test_a_poll_ends_with_its_condition_its_event_or_its_error() -> None:
+    async def run() -> None:
+        answers, event = [True, True, False, False], asyncio.Event()
+        await poll(answers.pop, 0.001)
+        asyncio.get_running_loop().call_soon(event.set)
+        await poll(answers.pop, 3600, event)
+        assert answers == [True]
+        with pytest.raises(IndexError):
+            await poll([].pop, 0.001)
+
+    asyncio.run(run())

@@ -45,9 +45,9 @@ class BindCalls:
         self._read_ns = 0
         self._unfinished: dict[int, Sample] = {}
 
-    async def wait(self, timeout: float) -> None:
-        """Wait until a call has returned that :meth:`take` has not seen, or for ``timeout`` seconds."""
-        await local_calls.wait_for_hit(self._exits, self._read_ns, timeout)
+    async def wait(self, timeout: float | None, or_until: Callable[[], bool] | None = None) -> None:
+        """Wait until a call has returned that :meth:`take` has not seen; see :func:`local_calls.wait_for_hit`."""
+        await local_calls.wait_for_hit(self._exits, self._read_ns, timeout, or_until=or_until)
 
     def take(self) -> Iterator[tuple[Sample, int]]:
         """Yield the entry of each call that has succeeded since the last time, with its duration in nanoseconds."""
@@ -88,10 +88,12 @@ class Bindings:
         """The endpoints of the TCP sockets that were found bound exclusively, but neither listening nor connected."""
         return sorted(place for _, _, places in self._ports.values() for place in places)[:MOST]
 
-    async def wait(self, timeout: float) -> None:
-        """Wait until there may be something new, at most ``timeout`` seconds."""
+    async def wait(self, timeout: float, is_needed: Callable[[], bool]) -> None:
+        """Wait until there may be something new. The ``timeout`` in seconds applies only with locks to follow, or if ``is_needed``."""
         if self._calls is None:
             await asyncio.sleep(timeout)
+        elif not (self._young or self.names or self._ports or is_needed()):
+            await self._calls.wait(None, is_needed)
         else:
             await self._calls.wait(min(timeout, _SETTLED_NS / 1e9) if self._young else timeout)
 

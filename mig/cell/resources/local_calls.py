@@ -10,6 +10,7 @@ from typing import Any
 
 from mig.kernel import procfs
 from mig.kernel.tracepoints import Counter, Recorder
+from mig.tasks import POLL_S, poll
 
 OnFailure = Callable[[OSError], None]
 """Called, in any thread, when a tracepoint cannot be used."""
@@ -39,8 +40,10 @@ def record_parent_death_signals(cgroup: Path, on_failure: OnFailure) -> Recorder
     return _record(on_failure, "syscalls/sys_enter_prctl", condition, ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
 
 
-async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float | None = None) -> None:
-    """Wait until ``recorder`` has a hit from ``since_ns`` on, or for ``timeout`` seconds."""
+async def wait_for_hit(
+    recorder: Recorder | None, since_ns: int, timeout: float | None = None, *, or_until: Callable[[], bool] | None = None
+) -> None:
+    """Wait until ``recorder`` has a hit from ``since_ns`` on, for ``timeout`` seconds, or until polling finds ``or_until`` true."""
     loop, is_hit = asyncio.get_running_loop(), asyncio.Event()
     for fd in (fds := recorder.fds if recorder is not None else []):
         loop.add_reader(fd, is_hit.set)
@@ -49,7 +52,7 @@ async def wait_for_hit(recorder: Recorder | None, since_ns: int, timeout: float 
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                await is_hit.wait()
+                await (is_hit.wait() if or_until is None else poll(or_until, POLL_S, is_hit))
     finally:
         for fd in fds:
             loop.remove_reader(fd)

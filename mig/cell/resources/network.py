@@ -16,15 +16,13 @@ from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
 from mig.messages.migration import HomesNetwork
-from mig.network import cell, oversized, sockets, used_ports
+from mig.network import cell, oversized, sockets
 from mig.network.cell_rules import CellRules
-from mig.tasks import all_of, lasting
+from mig.tasks import POLL_S, all_of, lasting, poll
 from mig.trust import links
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.2
-"""Seconds between checks for a bound socket."""
 _RETRY_S = 1.0
 _STALLED_S = 60.0
 """Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
@@ -85,19 +83,19 @@ class CellNetwork:
         """Start tracking the ports of the running guest. ``tell`` sends a message to home; the rest is for :class:`Bindings`."""
         if self._lent is not None:
             self.bindings = Bindings(self.placeholders, calls, pids, has_sockets=has_sockets)
-            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, self.bindings, tell)
+            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, self.bindings, tell, lambda: self.used)
 
     async def watch(self) -> None:
         """Join home when the guest uses its network, and keep home informed of its ports and abstract socket names."""
         if self._ports is None or self._lent is None:
             return
         if not self._lent.pool:  # a home of version 0.1 has fixed ports
-            await self._first_use()
+            await self._first_use(self._ports)
             return
         await all_of(lasting(self._ports.report), self._supply(self._ports))
 
     async def _supply(self, ports: CellPorts) -> None:
-        await self._first_use()
+        await self._first_use(ports)
         try:
             await ports.supply()
         except OSError as e:
@@ -107,17 +105,14 @@ class CellNetwork:
         """Return the guest's bound address that receives traffic for ``local``, or "" if there is none."""
         return self._ports.who_has(protocol, local) if self._ports is not None else ""
 
-    async def _first_use(self) -> None:
+    async def _first_use(self, ports: CellPorts) -> None:
         if self._joined:
             return
         loop, sent = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._device, sent.set)
         try:
-            while not sent.is_set() and sum(used_ports.counts(self._pid)) <= len(self.placeholders.datagrams):
-                try:
-                    await asyncio.wait_for(sent.wait(), _POLL_S)
-                except TimeoutError:
-                    continue
+            if not ports.has_sockets():
+                await poll(ports.has_sockets, POLL_S, sent)
         finally:
             loop.remove_reader(self._device)
         await self.join()
@@ -197,7 +192,7 @@ class CellNetwork:
                 losses.report(*(f"{what} were not delivered when it exited" for what in unsent[:3]))
                 return
             self.stall_reason = f"it has exited, and its peer has not received {unsent[0]}; SIGTERM ends the wait" if unsent else ""
-            await asyncio.sleep(min(_POLL_S, _IN_FLIGHT_S + waited / 4))
+            await asyncio.sleep(min(POLL_S, _IN_FLIGHT_S + waited / 4))
             if not left and not is_queued:
                 return
 

@@ -10,7 +10,7 @@ import collections
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 
 from mig import timeouts
@@ -19,10 +19,10 @@ from mig.kernel import netlink
 from mig.messages import home
 from mig.messages.message import Message
 from mig.messages.migration import HomesNetwork
-from mig.network import groups, nft, portset, used_ports
+from mig.network import groups, nft, portset
 from mig.network.queue import ACCEPT, Queue, way_in
 from mig.network.rules import SYN
-from mig.network.used_ports import Bound, PortUsage
+from mig.network.used_ports import Bound, PortUsage, SocketCounts
 
 log = logging.getLogger(__name__)
 
@@ -45,13 +45,18 @@ def wanted(used: int, *, connecting: bool) -> int:
 
 
 class CellPorts:
-    """Port accounting for the cell whose PID 1 is ``pid``. ``ignore`` has the inodes of the keeper's own sockets. Raises ``OSError``."""
+    """Port accounting for the cell whose PID 1 is ``pid``. ``ignore`` has the inodes of the keeper's own sockets. Raises ``OSError``.
 
-    def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], bindings: Bindings, tell: Tell) -> None:
-        self._pid, self._lent, self._bindings, self._tell = pid, lent, bindings, tell
+    ``has_tunnel`` tells whether the cell can exchange packets. Until then a closed socket leaves no connection behind.
+    """
+
+    def __init__(
+        self, pid: int, lent: HomesNetwork, ignore: Collection[int], bindings: Bindings, tell: Tell, has_tunnel: Callable[[], bool]
+    ) -> None:
+        self._pid, self._lent, self._bindings, self._tell, self._has_tunnel = pid, lent, bindings, tell, has_tunnel
         self._names: list[tuple[bytes, int]] = []
         self._locks: list[tuple[str, int]] = []
-        self._census = PortUsage(pid, ignore)
+        self._census, self._counts, self._ignore = PortUsage(pid, ignore), SocketCounts(pid), ignore
         self._pool = portset.of(lent.pool)
         self._parts = contextlib.ExitStack()
         self._bound: set[Bound] = set()
@@ -96,10 +101,19 @@ class CellPorts:
                 self._recount = time.monotonic() + max(_RECOUNT_S, spent_s / _SHARE)
                 await self._tell(news)
             await asyncio.sleep(rest := min(_POLL_S, spent_s / _BUSY_SHARE))
-            await self._bindings.wait(max(_POLL_S, spent_s / _SHARE if news is None else 0) - rest)
+            await self._bindings.wait(max(_POLL_S, spent_s / _SHARE if news is None else 0) - rest, self._may_have_news)
+
+    def has_sockets(self) -> bool:
+        """Return whether the guest has a TCP or UDP socket with a port."""
+        return sum(self._counts.read()) > len(self._ignore)
+
+    def _may_have_news(self) -> bool:
+        """Return whether there is anything to poll. Most guests use no ports, and should not pay for that."""
+        is_pending = self._dirty or self._lingering or self._bound or self._groups or self._samples or self._buckets or self._wanted
+        return bool(is_pending) or not self._counts.read() == self._counted == (0, len(self._ignore))
 
     def _news(self) -> home.PortsUsed | None:
-        counts = tcp, udp = used_ports.counts(self._pid)
+        counts = tcp, udp = self._counts.read()
         datagrams = self._census.bound("udp", connected=True) if udp else set()
         bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
         joined = groups.joined(self._pid) if udp else []
@@ -109,7 +123,8 @@ class CellPorts:
         stale = counts != self._counted or self._lingering or self._wanted > wanted(max(counts), connecting=connecting)
         if not self._dirty and bound == self._bound and not (stale and time.monotonic() >= self._recount):
             return None
-        connections = self._census.connections() if tcp or self._dirty or self._lingering or bound != self._bound else []
+        may_have_closed = self._has_tunnel() and (self._dirty or self._lingering or bound != self._bound)
+        connections = self._census.connections() if tcp or may_have_closed else []
         ports = set(connections)
         closed = {p for protocol, _, p in self._bound - bound if protocol == "tcp"}
         self._lingering = bool(ports) and (self._lingering or not closed.isdisjoint(ports))  # FIN_WAIT2 does not show in the counts
@@ -152,7 +167,7 @@ class CellPorts:
         return queue
 
     async def _ask_for_more(self) -> None:
-        used, have = used_ports.counts(self._pid)[0] - self._foreign, self._pool.bit_count()
+        used, have = self._counts.read()[0] - self._foreign, self._pool.bit_count()
         count = wanted(used, connecting=True)
         if count > have and count > self._wanted * 9 // 8:
             self._wanted = count
@@ -185,3 +200,4 @@ class CellPorts:
         """Remove the SYN sampling and close the diagnostic sockets. Idempotent."""
         self._parts.close()
         self._census.close()
+        self._counts.close()

@@ -87,10 +87,21 @@ class WatchMonitor:
         """Poll until cancelled, and also as soon as the guest adds a watch."""
         while True:
             interval = max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD)
-            await local_calls.wait_for_hit(self._added, self._added_ns, interval)
+            if self._added is None or self._added_ns or self._has_watched:
+                await local_calls.wait_for_hit(self._added, self._added_ns, interval)
+            else:
+                await local_calls.wait_for_hit(self._added, 0, or_until=self._skip_scan)
             if not await self._check(guest.pids):
                 return
             await asyncio.sleep(self._cpu_s)  # a guest that adds watches all the time gets at most half a CPU for that
+
+    def _skip_scan(self) -> bool:
+        """Count a scan as done if the guest has never added a watch. Return whether a real one is needed."""
+        assert self._added is not None
+        now = time.monotonic()
+        if not (has_added := any(self._added.read())):
+            self._scanned_at = now
+        return has_added
 
     async def finish(self) -> None:
         """After the guest's exit, report what its last watches have missed."""

@@ -1,4 +1,4 @@
-"""Measures the helper processes and the memory that each idle guest costs at home and on its host."""
+"""Measures the helper processes, memory and CPU time that each idle guest costs at home and on its host."""
 
 from __future__ import annotations
 
@@ -24,24 +24,37 @@ _NODES = {"n1": "home", "n2": "host"}
 
 
 class Cost(NamedTuple):
-    """What each guest adds to the processes called ``name`` on one node: their number, and their proportional set size in MiB."""
+    """What each guest adds to the processes called ``name`` on one node: their number, PSS in MiB, and percent of a CPU."""
 
     node: str
     name: str
     processes: float
     mib: float
+    cpu: float
 
 
-def _usage(nodes: labs.Lab, name: str) -> tuple[Counter[str], Counter[str]]:
-    """Return the number of a node's processes and their PSS in KiB, by name. The guests, their deputies and their shells are left out."""
-    count, kib = Counter[str](), Counter[str]()
-    for pid in procfs.tree(int(nodes.pid_file(nodes.node(name)).read_text())):
+def _cpu_ns(pid: int) -> int:
+    with contextlib.suppress(OSError):  # it has exited
+        return time.clock_gettime_ns(~pid << 3 | 2)  # the ID that clock_getcpuclockid(3) returns
+    return 0
+
+
+def _usage(nodes: labs.Lab, name: str, seconds: int) -> tuple[Counter[str], Counter[str], Counter[str]]:
+    """Return the number of a node's processes, their PSS in KiB and their CPU nanoseconds per second, by name.
+
+    The guests, their deputies and their shells are left out.
+    """
+    count, kib, cpu = Counter[str](), Counter[str](), Counter[str]()
+    used = {pid: _cpu_ns(pid) for pid in procfs.tree(int(nodes.pid_file(nodes.node(name)).read_text()))}
+    time.sleep(seconds)
+    for pid, ns in [(pid, _cpu_ns(pid) - before) for pid, before in used.items()]:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             comm, pss = procfs.stat(pid).comm, re.search(rb"\nPss: +(\d+)", procfs.read(f"/proc/{pid}/smaps_rollup"))
             if pss and comm not in (_PROGRAM, "sh"):
                 count[comm] += 1
                 kib[comm] += int(pss[1])
-    return count, kib
+                cpu[comm] += ns // seconds
+    return count, kib, cpu
 
 
 def _add_guests(nodes: labs.Lab, number: int) -> None:
@@ -67,23 +80,23 @@ def measure(quick: bool) -> list[Cost]:
 
     All processes count, because the PSS of the fork server falls as more helpers share its pages.
     """
-    number = GUESTS_QUICK if quick else GUESTS
+    number, seconds = (GUESTS_QUICK, 1) if quick else (GUESTS, 10)
     with lab.up() as nodes:
         _add_guests(nodes, 1)
-        before = {name: _usage(nodes, name) for name in _NODES}
+        before = {name: _usage(nodes, name, seconds) for name in _NODES}
         _add_guests(nodes, number)
         costs = []
-        for node, (had_count, had_kib) in before.items():
-            count, kib = _usage(nodes, node)
-            costs += [
-                Cost(_NODES[node], name, (count[name] - had_count[name]) / number, (kib[name] - had_kib[name]) / 1024 / number)
-                for name in sorted({*count, *had_count})
-            ]
+        for node, had in before.items():
+            has = _usage(nodes, node, seconds)
+            for name in sorted({*has[0], *had[0]}):
+                count, kib, ns = ((now[name] - then[name]) / number for now, then in zip(has, had, strict=True))
+                costs.append(Cost(_NODES[node], name, count, kib / 1024, ns / 1e7))
         return costs
 
 
 def report(costs: list[Cost]) -> str:
     """Format the costs and their sum."""
-    total = Cost("both", "all", sum(c.processes for c in costs), sum(c.mib for c in costs))
-    body = [[f"{c.node}: {c.name}", f"{c.processes:.1f}", f"{c.mib:.1f}"] for c in (*costs, total) if c.processes or abs(c.mib) >= 0.05]
-    return table.table(["each further idle guest", "processes", "MiB (PSS)"], body)
+    total = Cost("both", "all", sum(c.processes for c in costs), sum(c.mib for c in costs), sum(c.cpu for c in costs))
+    shown = [c for c in (*costs, total) if c.processes or abs(c.mib) >= 0.05 or c.cpu >= 0.01]
+    body = [[f"{c.node}: {c.name}", f"{c.processes:.1f}", f"{c.mib:.1f}", f"{c.cpu:.2f}"] for c in shown]
+    return table.table(["each further idle guest", "processes", "MiB (PSS)", "CPU, %"], body)
