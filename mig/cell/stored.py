@@ -94,7 +94,8 @@ class StoredKeeper(KeeperBase):
         self.row.state, self.row.since = "stored", time.time()
         each = {p: a for p, text in self.uses.items() if (a := Abilities.from_text(text)) is not None}
         uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened_paths.sockets(self.img)}
-        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=opened_paths.bound(self.img), addresses=sorted(addresses))
+        bound, has_locks = opened_paths.bound(self.img), bool(images.locks(self.img))
+        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=bound, addresses=sorted(addresses), has_locks=has_locks)
         await self.tell_agent(stored)
         self.watchers.start()
         self._tasks.spawn(self._read_agent())

@@ -104,6 +104,8 @@ class Stored(Message, op="stored", by="the keeper"):
     """Protocol, address and port of its TCP listeners and UDP sockets."""
     addresses: list[str] = field(default_factory=list)
     """The local addresses of all its sockets."""
+    has_locks: bool = False
+    """Whether it holds file locks."""
 
 
 @record(frozen=True, kw_only=True)

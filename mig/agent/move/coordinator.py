@@ -66,6 +66,7 @@ class MoveCoordinator:
         """The move in progress, or the last one."""
         self.parent, self._relatives = ParentLink(), relatives
         self._hop: HopWatch | None = None
+        self._has_stored_locks = False  # whether the file server holds locks for a guest that is stored
         self._source: HomeSource | ExecSource | None = None  # of the first move, until it has served all memory
         self._serving: asyncio.Future[None] | None = None
         self._host_boots: set[str] = set()  # boot ids of the host that do not mean that it has rebooted under the guest
@@ -256,7 +257,8 @@ class MoveCoordinator:
         try:
             if not await self.may_resume():
                 raise MoveFailed(f"{g.name} was not resumed: a file that it uses has changed")
-            await self._resources.restart_file_server()  # a guest at home does not use it, so its death went unnoticed
+            if self._resources.files.has_exited:  # a guest that is stored or at home does not use it, so its death went unnoticed
+                await self._replace_file_server()
             if not hop.is_answered:
                 self._keepers.listener.expect(epoch, to.id, order.begin(g.new_move_id()))
                 request = self._requests.build(epoch, wanted.kind, wanted.hold_s)
@@ -279,6 +281,21 @@ class MoveCoordinator:
         g.update(nmigs=g.row.nmigs + 1)
         self._set_host(to, order.boots)
         return answer.result or {}
+
+    async def _replace_file_server(self) -> None:
+        """Replace a killed file server before a move. Raises :class:`MigError` if the guest cannot continue without its undo log."""
+        g, why = self._guest, "its file server was killed"
+        if self._resources.files.has_undo_log:
+            restarts = g.can_restart
+            g.post(CellLost(why))
+            if restarts:
+                raise MoveFailed(f"{g.name} was not moved: {why}; it is restarted from its last checkpoint")
+            raise MigError(f"{g.name} is lost: {why}, and it has no checkpoint")
+        if self._has_stored_locks:
+            self._has_stored_locks = False
+            text = f"{why} while it was stored, so its file locks were free for a time; check the files that they protect"
+            self._resources.conflicts.notify(home.Notice(kind="error", text=text, prints=True))
+        await self._resources.restart_file_server()
 
     async def _report_replaced(self, known: list[str], order: MoveOrder) -> None:
         """Report the open files, other than ``known``, that were replaced during a move whose source can no longer do that.
@@ -362,6 +379,7 @@ class MoveCoordinator:
         g, network = self._guest, self._resources.network
         if epoch <= g.life.epoch:
             return
+        self._has_stored_locks = stored is not None and stored.has_locks
         if stored:
             self._set_host(g.node, {g.node.boot})
         elif self.order is not None:  # the new keeper's next reports are about that node

@@ -340,6 +340,8 @@ class Checkpoints:
         number, img, state = await self._find_last_good()
         if not self.kept.undo.exists():
             raise CannotMove(f"{self.kept.undo}, the undo log of its files, is missing")
+        if self._guest.life.is_stored and self._resources.files.has_exited and self._starts.get(number):
+            self._starts[number] -= 1  # it has brought no host down
         if self._starts.get(number, 0) >= STARTS:
             raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
         try:
@@ -347,6 +349,7 @@ class Checkpoints:
         except MoveFailed as e:
             raise CannotMove(e.message) from e
         await self._resources.restart_file_server()
+        self.files.check_offsets(number)
         files = self._resources.files
         await files.ask(f.HandOver(), f.HandedOver)  # the locks stay held, so that nobody sees half-undone files
         undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=timeouts.UNDOING())

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 from typing import Any
 
 from mig import timeouts
+from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses, removed, scratch
@@ -33,6 +35,8 @@ class JobFiles:
         self._large: set[tuple[int, int]] = set()
         self._synced: set[bytes] = set()
         self._inputs: Inputs | None = None
+        self._offsets: dict[int, tuple[FileServerLink, dict[int, int]]] = {}
+        """By checkpoint: the file server that can rewind the shared offsets to it, and what they were."""
 
     # -- taking a checkpoint -----------------------------------------------------------------------------------------------------------
 
@@ -61,7 +65,13 @@ class JobFiles:
 
     async def mark(self, number: int) -> None:
         """Log the guest's reads as following checkpoint ``number`` from now on."""
+        self._offsets[number] = self._resources.files, self._shared_offsets()
         await self._track(number=number)
+
+    def _shared_offsets(self) -> dict[int, int]:
+        """Return the offsets that the job shares with processes at home, by our descriptor. Those of logs do not matter."""
+        flags = {fd: fcntl.fcntl(fd, fcntl.F_GETFL) for fd in self._resources.externals.files().values()}
+        return {fd: os.lseek(fd, 0, os.SEEK_CUR) for fd in flags if not (flags[fd] & os.O_APPEND and flags[fd] & os.O_WRONLY)}
 
     async def _track(self, **what: Any) -> bytes:
         order = f.TrackFiles(directory=str(self._kept.directory), **what)
@@ -76,6 +86,7 @@ class JobFiles:
     def forget(self, before: int) -> None:
         """Remove the logs and copies that only checkpoints older than ``before`` needed. Blocks."""
         accesses.forget(self._kept.directory / ACCESSES, before)
+        self._offsets = {number: mark for number, mark in self._offsets.items() if number >= before}
         needed: list[Entry] = []
         for number in self._kept.numbers():
             with contextlib.suppress(Damaged):  # a damaged checkpoint is never used
@@ -84,11 +95,19 @@ class JobFiles:
 
     # -- restarting --------------------------------------------------------------------------------------------------------------------
 
+    def check_offsets(self, number: int) -> None:
+        """Raise :class:`CannotMove` if a shared offset has moved since this checkpoint, and only a killed file server knew who moved it."""
+        server, then = self._offsets.get(number, (None, {}))
+        if server is not self._resources.files and (moved := [fd for fd, at in self._shared_offsets().items() if then.get(fd, at) != at]):
+            reasons = [f"it shares its position in {os.readlink(f'/proc/self/fd/{fd}')} with another process" for fd in moved]
+            raise CannotMove("its file server was killed, so its file positions cannot be rewound", reasons=reasons)
+
     async def resume(self, number: int, state: State) -> bytes:
         """Have the file server, which may be a new one, track the job from this checkpoint on. Return the log records that it could not
         write.
         """
         entries = [Entry.from_map(m) for m in state.files or ()]
+        self._offsets[number] = self._resources.files, self._shared_offsets()
         paths = [e.path for e in entries if e.use & USED]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
         self._introduced, self._untracked = state.files is not None, state.files is None

@@ -29,6 +29,8 @@ class FileServerLink:
         """Starts a replacement server with the same settings and the present credentials, for the deputy with this PID."""
         self.mount = ""
         """The ID of the mount that the previous guest has left on its host, if any."""
+        self.has_undo_log = False
+        """Whether the server has been told to log the guest's changes. A replacement cannot continue that log without a rollback."""
         self._groups: dict[int, list[int]] = {}
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
@@ -83,6 +85,11 @@ class FileServerLink:
         """Whether the guest may assume any user ID."""
         return self._guest.privileged
 
+    @property
+    def has_exited(self) -> bool:
+        """Whether the server's process is gone."""
+        return self.proc.poll() is not None
+
     async def park(self) -> bool:
         """Have the server release everything of its guest, which has exited, and return whether it can serve another."""
         try:
@@ -115,6 +122,10 @@ class FileServerLink:
         Raises ``TimeoutError``, ``OSError``, ``EOFError``, or the server's :class:`MigError`. After a timeout the late answer is still
         read and dropped, or the next order would get it.
         """
+        if isinstance(question, f.Mark | f.Undo):
+            self.has_undo_log = True
+        elif isinstance(question, f.ForgetMarks) and question.before < 0:
+            self.has_undo_log = False
         async with self._lock:
             if self._exchange is not None and not self._exchange.done():
                 await asyncio.wait({self._exchange}, timeout=timeouts.FILES_ANSWER())

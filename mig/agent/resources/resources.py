@@ -172,7 +172,7 @@ class Resources:
 
     async def restart_file_server(self) -> None:
         """Replace the file server if it was killed. The new one has no locks, checkpoint marks or mounts."""
-        if self.files.proc.poll() is not None:
+        if self.files.has_exited:
             log.warning("the guest's file server was killed: another takes its place")
             await self.files.stop()
             self._files = await self.files.again(self._guest.pid)
