@@ -25,7 +25,8 @@ class CachedEntries:
     def grant(self, name: Name, node: int, now: float, timeout_s: float) -> bool:
         """Record that the entry ``name`` is being sent to the host, and return whether the host may cache it."""
         if now < self._busy.get(name[0], 0.0):
-            self._names.pop(name, None)
+            if self.node(name) != node:  # else the earlier grant stands: the host's kernel may never see the reply to a prefetch
+                self._names.pop(name, None)
             return False
         self._names[name] = now + timeout_s, node
         if len(self._names) > self._prune_at:

@@ -194,3 +194,14 @@ def test_a_sequence_may_be_longer_than_the_history(guest: Guest) -> None:
         assert guest.ask(f"[read(f'd/{{n}}.h') for n in range({first}, 4500)]") == [str(n) for n in range(first, 4500)]
         guest.learn([])
     assert guest.log.read_text()
+
+
+def test_an_unused_prefetch_in_a_busy_directory_does_not_hide_a_rename(guest: Guest) -> None:
+    """Its entry is not cacheable, but the host's kernel never sees that, and keeps the one from the listing."""
+    guest.make("d", "it.h", "other")
+    guest.learn("d")
+    guest.do("os.listdir('d')")
+    (guest.here / "d/other").unlink()
+    guest.prefetch("d")
+    (guest.here / "d/it.h").rename(guest.here / "elsewhere.h")
+    guest.check("d", "ENOENT")
