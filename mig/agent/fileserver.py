@@ -84,7 +84,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
     """Execute one order of the agent, and return the reply. Raises :class:`MigError` if the order fails or is unknown."""
     request = read(m, *f.ORDERS)
     if isinstance(request, (f.NoteUse, f.TrackFiles, f.Mark)):
-        server.see_all_opens()
+        server.begin_logging()
     match request:
         case f.Groups(groups=groups):
             server.groups.update(groups)

@@ -123,6 +123,7 @@ class Mount:
         """Create the state that belongs to one guest, and the dispatch table."""
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying)
+        self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
         warn = partial(server.listener.warn, unreliable=False)
@@ -217,12 +218,23 @@ class Mount:
         self.operations.table = self._prefetch.wrap(self.operations.table)
 
     def _may_prefetch(self, server: SharedState) -> bool:
-        """Return whether requests may come ahead of the guest.  A checkpoint or guard would take their files for its inputs."""
-        return self._may_delegate(server) and not self._access_log.on
+        """Return whether requests may come ahead of the guest."""
+        return server.host_cache.writes and not server.host_cache.sees_misses and not server.unwritten.why
 
     def _may_delegate(self, server: SharedState) -> bool:
-        """Return whether requests may follow behind.  With an undo log a close may wait for the keeper, whose answer would wait for it."""
-        return server.host_cache.writes and not server.undo_log.on and not server.unwritten.why
+        """Return whether requests may follow behind.
+
+        With checkpoints, a close that frees a lock waits for the keeper, whose answer would wait for that close.  With a replica of the
+        undo log, a write fails when its lease has ended.
+        """
+        if (server.host_cache.is_logged and self._has_locked) or server.undo_log.replica is not None:
+            return False
+        return server.host_cache.writes and not server.unwritten.why
+
+    def note_lock_request(self) -> bool:
+        """Record that the guest uses locks, and return whether the host's delegations must be revoked for that."""
+        is_first, self._has_locked = not self._has_locked, True
+        return is_first and self._policy.is_logged and self._write_behind.is_wanted
 
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool:
         """Try to delegate a file's record locks to the owner whose request has just succeeded (:meth:`LockTable.delegate`)."""

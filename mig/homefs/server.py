@@ -143,8 +143,8 @@ class HomeServer:
     def start_barrier(self, relay: socket.socket) -> None:
         """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
         relay.set_inheritable(False)
-        self.host_cache.names = self.host_cache.opens = True
-        self.host_cache.writes = not self._is_partial
+        self.host_cache.names = True
+        self.host_cache.opens = self.host_cache.writes = not self._is_partial
         args = relay, self.changes, self._wait_for_hosts, lambda: [m.renames for m in self.mounts()]
         threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 
@@ -152,10 +152,10 @@ class HomeServer:
         for m in self.mounts():
             m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S)
 
-    def see_all_opens(self) -> None:
-        """Stop hosts from answering opens themselves, because they are logged from now on.  Raises :class:`MigError`."""
-        if self.host_cache.opens:
-            self.host_cache.opens = self.host_cache.writes = False
+    def begin_logging(self) -> None:
+        """Revoke the replies that hosts have cached before the guest's accesses were logged.  Raises :class:`MigError`."""
+        if not self.host_cache.is_logged:
+            self.host_cache.is_logged = True
             if not all([m.drop_host_cache() for m in self.mounts()]):
                 raise MigError("the guest's host does not confirm that it has dropped its cache of open files")
 
@@ -362,7 +362,7 @@ class HomeServer:
     def park(self) -> bool:
         """Release everything of a guest that has exited, except its one mount (:meth:`Mount.park`).  Returns whether that succeeded."""
         mounts = self.mounts()
-        if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
+        if len(mounts) != 1 or not self.host_cache.opens or self.host_cache.is_logged or self.unwritten.why or not mounts[0].park():
             return False
         self._token = os.urandom(p.TOKEN_SIZE)
         self.descriptions.take(0, {})

@@ -59,6 +59,31 @@ def test_changed_inputs_stop_it(lab: LabUnderTest, way_on: str) -> None:
     assert job.result() == {"restored": "own two one\n", "forced": "own six ONE\n"}[way_on]
 
 
+CACHED = """
+work() { for n in $(seq 300); do read -r word < in.h; echo $word $1 $n >&3; done; mkdir $1; for n in 1 2 3; do echo $n >> $1/$n; done; }
+exec 3>> log
+work a; step a; work b; rm -r a; step b
+cat log */? > result; : > done
+"""
+
+
+@pytest.mark.thorough
+def test_cached_opens_and_writes_give_the_exact_result_after_a_restart(lab: LabUnderTest) -> None:
+    """The host has cached the open of the input before the checkpoint, and its replacement is noticed all the same."""
+    job = Script(lab, "cached", CACHED, "-N", "n2", setup="echo old > in.h")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh("echo new > in.h")
+    job.kill_host()
+    assert f"{job.directory}/in.h " in job.stopped("lost", "lost")
+    job.sh("echo old > in.h")
+    job.go("b")
+    assert (r := job.recover()).returncode == 0, r
+    assert job.result() == "".join(f"old {part} {n}\n" for part in "ab" for n in range(1, 301)) + "1\n2\n3\n"
+
+
 SCRATCH = """
 mkdir -m 750 /tmp/work /tmp/work/sub; cd /tmp/work
 echo closed > sub/closed; ln -s sub/closed link; echo top > /tmp/top; echo shm > /dev/shm/part; echo moved > moved

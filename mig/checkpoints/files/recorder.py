@@ -74,6 +74,7 @@ class Recorder:
         self._is_frozen = m.number is not None and m.paths is None
         if m.removed is not None:
             self._tracker.removed.paths = set(m.removed)
+            self._server.host_cache.sees_misses = bool(m.removed)
         if m.number is not None:
             self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
             self._tracker.begin_generation()

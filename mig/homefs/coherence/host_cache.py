@@ -11,6 +11,9 @@ all such replies for it, so they are ordered like its attributes: before later r
 * Attributes come with the end of a file or directory (``mig/relay/attributes.c``).  They are revoked like those that the kernel has.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
+
+A job's checkpoints need the first open of each file after each mark.  The keeper opens a directory before each dump, while the guest is
+frozen, and the reply to that empties the relay's cache.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ class Policy:
     names: bool = False
     opens: bool = False
     writes: bool = False  # mig.homefs.coherence.write_behind
+    is_logged: bool = False  # for checkpoints or a guard
+    sees_misses: bool = False  # home must see the first lookup of each missing name, and none that the guest has not made
 
 
 @dataclass(slots=True)
@@ -84,7 +89,7 @@ class HostCacheLayer:
         self._names = 0  # an upper bound of their number
         self._opens: dict[int, _CachedOpen] = {}
         self._accessed: set[int] = set()  # regular files; a directory counts as one with missing names
-        self._listings = ListingLayer(operations, changes, notify, lambda: policy.opens and not hides())
+        self._listings = ListingLayer(operations, changes, notify, lambda: policy.opens and not policy.sees_misses and not hides())
         self._released: dict[int, None] = {}
         self._lock = threading.Lock()
         self._pinning = threading.Lock()
@@ -99,7 +104,7 @@ class HostCacheLayer:
         """Return ``table`` with the handlers of this layer."""
         own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
-        own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir}
+        own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir, p.OPENDIR: self._opendir}
         return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
@@ -157,6 +162,11 @@ class HostCacheLayer:
             self._accessed, self._names = self._accessed.intersection(but), sum(map(len, self._missing.values()))
         stale = [stale_file(number, attributes_only=True) for number in nodes if number not in but]
         return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale(but)
+
+    def _opendir(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        if self._policy.is_logged and not r.uid and r.cache & p.HAS_CACHE:
+            r.unique |= p.DROP_ALL
+        return inner(r)
 
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
         """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""
@@ -271,12 +281,17 @@ class HostCacheLayer:
             r.unique |= p.CACHEABLE * self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened)
         return reply
 
+    @property
+    def opens_ahead(self) -> bool:
+        """Whether opens may be prefetched.  They bypass the logs, which must have exactly the files that the guest has opened."""
+        return not self._policy.is_logged
+
     def open_ahead(self, r: Request) -> bytes | None:
         """Let the host repeat an OPEN that the guest has not made yet, if its pages of the file are still valid.  Else return None."""
         node, (flags, _) = self._o.nodes.own(r.node), p.OPEN_IN.unpack_from(r.body)
         if flags & ~_PLAIN or node.handles or node.version is None or not node.has_version(node.version):
             return None
-        if not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
+        if not self.opens_ahead or not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
             return None
         fd = self._sharing.open(node.key, self._o.nodes.path(node.id), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:

@@ -56,7 +56,8 @@ class PrefetchLayer:
         if r.cache & p.IS_PREFETCH:
             return self._serve(self._host_cache.open_ahead, r)
         reply = inner(r)
-        self._mark(r, isinstance(reply, bytes) and p.OPEN_OUT.unpack_from(reply)[1] & ~p.FOPEN_KEEP_CACHE == p.FOPEN_NOFLUSH)
+        if self._host_cache.opens_ahead:
+            self._mark(r, isinstance(reply, bytes) and p.OPEN_OUT.unpack_from(reply)[1] & ~p.FOPEN_KEEP_CACHE == p.FOPEN_NOFLUSH)
         return reply
 
     def _mark(self, r: Request, is_repeatable: bool) -> None:

@@ -42,6 +42,8 @@ class WriteBehindLayer:
     ) -> None:
         self._o, self._sharing, self._is_allowed, self._is_bound = operations, sharing, is_allowed, is_bound
         self._reserves = SpaceReserves()
+        self.is_wanted = False
+        """Whether the host has ever asked for the delegation of a handle."""
         self._lock = threading.Lock()
         self._has_size_limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
 
@@ -77,6 +79,7 @@ class WriteBehindLayer:
 
     def _delegate(self, r: Request, handle: int) -> None:
         """Mark the reply to ``r`` if the host may close ``handle`` by itself, and write to it if it is writable."""
+        self.is_wanted = True  # first, so that a concurrent lock request either prevents the delegation or revokes it
         if not self._is_allowed():
             return
         f = self._o.handles.files.get(handle)

@@ -190,13 +190,14 @@ def test_an_unlinked_file_stays_readable(guest: Guest) -> None:
     assert guest.ask(f"({steps}, os.fstat(fd).st_nlink, os.read(fd, 9).decode())[3:]") == [0, "old"]
 
 
-def test_opens_are_not_cached_once_they_are_logged(guest: Guest) -> None:
+def test_cached_opens_are_revoked_when_logging_begins(guest: Guest) -> None:
     put(guest.here / "d" / "it.h", "old")
     guest.cache("d/it.h", p.OPEN)
     guest.home.ask("track files")
     guest.home.requests()
-    guest.ask("[read('d/it.h') for _ in range(10)]", barrier=False)
-    assert guest.home.requests()[p.OPEN] == 10
+    guest.ask("read('d/it.h')", barrier=False)
+    assert guest.home.requests()[p.OPEN] == 1
+    guest.cache("d/it.h", p.OPEN)
     guest.cache("d/missing", p.LOOKUP)
 
 

@@ -126,5 +126,5 @@ def test_an_unreadable_or_huge_directory_or_one_with_other_letters_is_not_listed
 def test_listings_end_once_lookups_are_logged(guest: RelayedGuest) -> None:
     make(guest.here / "d")
     until(lambda: is_listed(guest, "d"))
-    guest.home.ask("track files")
+    guest.home.ask("track files", removed=[b"/tmp/removed-by-a-boot"])
     assert not is_listed(guest, "d")

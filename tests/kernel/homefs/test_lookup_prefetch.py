@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from mig.checkpoints.files import ACCESSES, accesses
 from mig.homefs import protocol as p
 from mig.homefs.node import CacheTimeouts
 from mig.kernel import procfs
@@ -194,6 +195,17 @@ def test_a_sequence_may_be_longer_than_the_history(guest: Guest) -> None:
         assert guest.ask(f"[read(f'd/{{n}}.h') for n in range({first}, 4500)]") == [str(n) for n in range(first, 4500)]
         guest.learn([])
     assert guest.log.read_text()
+
+
+def test_a_job_with_checkpoints_gets_its_lookups_ahead_and_makes_its_own_opens(guest: Guest, tmp_path: Path) -> None:
+    guest.make("d", "it.h")
+    guest.home.ask("track files")
+    guest.learn("d")
+    guest.home.ask("track files", number=1, directory=str(tmp_path))
+    guest.prefetch("d")
+    assert [os.path.basename(e.path) for e in accesses.since(tmp_path / ACCESSES, 1).read] == [b"there"]
+    guest.check("d", "old")
+    assert [os.path.basename(e.path) for e in accesses.since(tmp_path / ACCESSES, 1).read] == [b"there", b"it.h"]
 
 
 def test_an_unused_prefetch_in_a_busy_directory_does_not_hide_a_rename(guest: Guest) -> None:
