@@ -92,7 +92,9 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Serve(guest=guest):
             server.guest = Guest.from_map(guest.to_map())
             return f.GuestKnown()
-        case f.Share(pid=pid, fds=fds):
+        case f.Share(pid=pid, fds=fds, leaving=leaving):
+            if leaving:
+                _claim_numbers(server, leaving)
             server.descriptions.take(pid, fds)
             if fds:
                 server.guest_locks.start_worker()
@@ -178,6 +180,14 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Quit():
             return f.Bye()
     raise BadInput(f"the file server has no operation {m.get('op')!r}")
+
+
+def _claim_numbers(server: HomeServer, pids: list[int]) -> None:
+    """Reserve the inode numbers of the guest's open files, before a host looks up the directories above them or anything else."""
+    if not server.number_owners.claim_open_files(pids) and server.mounts():  # a node that lingers from the previous guest may have one
+        if not server.park_rest():
+            raise MigError("the host does not confirm that it has dropped the previous job's files")
+        server.number_owners.claim_open_files(pids)
 
 
 @contextlib.contextmanager

@@ -9,9 +9,13 @@ that number never stands for another file there.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+
+from mig.homefs.client.prefetch import is_homes
+from mig.kernel import libc, procfs
 
 _ABOVE = 32
 """Number of low bits that are taken unchanged from home's inode number; file systems seldom use more."""
@@ -43,6 +47,16 @@ class NumberOwners:
                     return other == owner
             owners[owner] = owners.get(owner, 0) | bit
         return True
+
+    def claim_open_files(self, pids: Iterable[int]) -> bool:
+        """Give their numbers to the files that these processes at home have open.  Returns False if one is another's."""
+        are_own = True
+        for pid, targets in procfs.targets(pids).items():
+            for fd in (fd for fd, path in targets.items() if is_homes(path) and not path.startswith("/sys/")):
+                with contextlib.suppress(OSError):  # closed meanwhile
+                    device, number = libc.identity(f"/proc/{pid}/fd/{fd}")
+                    are_own &= self.claim(number, (device, 0))
+        return are_own
 
     def clear(self) -> None:
         """Forget the numbers of a guest that has exited."""

@@ -82,6 +82,8 @@ class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """The PID of the agent, which has the files open."""
     fds: dict[int, int]
     """The agent's descriptor for each file, by index in the guest's facts."""
+    leaving: list[int] | None = None
+    """Before the guest's first move: its processes, whose open files keep their inode numbers."""
 
 
 @record(frozen=True, kw_only=True)

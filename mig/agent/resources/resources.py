@@ -123,6 +123,7 @@ class Resources:
             await self._files.stop()
             self._files = self.view = None
         self.externals.open(facts)
+        leaving = list(facts.tree) if self._files is None and not self.root else None
         if self._files is None:
             groups = {facts.uid: list(procfs.status(self._guest.pid).groups)}
             guest = Guest.of(self._guest.pid, facts.tree)
@@ -135,7 +136,7 @@ class Resources:
                 addr, token, groups, guest, self._guest.pid, self.root, self.view
             )
             await self._configure_server()
-        await self._share()
+        await self._share(leaving)
 
     @property
     def _is_plain(self) -> bool:
@@ -155,8 +156,8 @@ class Resources:
             return self.view is None and not facts.has_view
         return mount_api.place(self.view.path) == mount_api.place(f"/proc/{self._guest.pid}/root")
 
-    async def _share(self) -> None:
-        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
+    async def _share(self, leaving: list[int] | None = None) -> None:
+        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files(), leaving=leaving), f.Shared)
 
     async def _configure_server(self) -> None:
         """Set up a file server that has just started."""
