@@ -93,6 +93,15 @@ def test_data_that_rwf_append_overwrites_is_reported(guest: Servant, home: Serva
 
 
 @pytest.mark.thorough
+def test_rwf_append_among_plain_writes_is_reported(guest: Servant, home: Servant) -> None:
+    """Only a few of the writes that overwrite another's data are inspected, which makes it an error; else it is a warning."""
+    guest.do("fd = os.open(LOG, os.O_WRONLY); os.write(fd, b'a')")
+    home.do("os.write(log, b'b' * 1000)")
+    guest.do("[os.write(fd, b'a') for _ in range(50)]; os.pwritev(fd, [b'c'], 0, os.RWF_APPEND)")
+    assert guest.end() in (0, 74) and f"overwritten what another process had appended to {LOG}" in guest.last_words()
+
+
+@pytest.mark.thorough
 def test_a_lease_that_ignores_the_writer_at_home_is_reported(guest: Servant) -> None:
     guest.do("with open(LOG) as f: fcntl.fcntl(f, fcntl.F_SETLEASE, fcntl.F_RDLCK)")
     assert guest.end() == 0 and "has used F_SETLEASE or F_NOTIFY on n2" in guest.last_words()

@@ -51,7 +51,7 @@ _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
-_LSEEK, _PWRITEV = 8, 296
+_LSEEK, _PWRITE, _PWRITEV = 8, 18, 296
 _NO_OFFSET = (1 << 64) - 1
 
 
@@ -104,9 +104,12 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
     call = await _call(m.tid)
     if m.what == OVERWROTE_END:
+        is_write = call.nr in (_WRITE, _WRITEV, _PWRITE, _PWRITEV, _PWRITEV2)
+        path = os.readlink(f"/proc/{m.tid}/fd/{call.args[0] & 0xFFFFFFFF}") if is_write else "a file"
         if call.nr == _PWRITEV2 and call.args[5] & os.RWF_APPEND:
-            path = os.readlink(f"/proc/{m.tid}/fd/{call.args[0]}")
             losses.report(f"its write with RWF_APPEND has overwritten what another process had appended to {path}")
+        else:
+            await asyncio.to_thread(tracers.stale_appends.watch_flagged, str(guest.cell.guest_cgroup.path), path)
         return False
     if m.what == OPENS_PIPE:
         return _opens(call, without=os.O_PATH)

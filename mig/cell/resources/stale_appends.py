@@ -15,7 +15,7 @@ from mig.homefs import ioctls
 from mig.homefs.callers import REPORT_BURST, REPORT_INTERVAL_S
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import clocks, procfs
-from mig.kernel.tracepoints import Recorder, Sample
+from mig.kernel.tracepoints import Counter, Recorder, Sample
 
 MAX_BUFFERS = 128
 """The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
@@ -23,6 +23,8 @@ _MAX_THREADS = 16
 """Of a process with more threads, only those that append are watched."""
 _MAX_IDLE = 16
 """Number of watches that are kept while their descriptor is not stale."""
+_MAX_NAMED = 10
+"""The most files that get a warning about ``RWF_APPEND``."""
 _LSEEK, _WRITE, _WRITEV, _CLOSE, _DUP2 = (f"syscalls/sys_enter_{call}" for call in ("lseek", "write", "writev", "close", "dup2"))
 _EXEC = "sched/sched_process_exec"
 _FIELDS = {_LSEEK: ["whence"], _WRITEV: ["vlen"]}
@@ -103,6 +105,8 @@ class StaleAppends:
         self._watches: dict[tuple[int, int], _Watch] = {}  # by PID and descriptor
         self._due: set[str] = set()
         self._given: set[str] = set()
+        self._flagged: Counter | None = None  # calls with RWF_APPEND
+        self._overwritten: set[str] = set()
         self._prune_at = 2 * _MAX_IDLE
         self._lock = threading.Lock()
 
@@ -122,8 +126,24 @@ class StaleAppends:
             except OSError as e:
                 self._on_failure(e)
 
+    def watch_flagged(self, cgroup: str, path: str) -> None:
+        """Count the guest's calls with ``RWF_APPEND``, now that a write to ``path`` has met others' data beyond the host's end of file.
+
+        Home reports the first such write, but only samples of the later ones.
+        """
+        with self._lock:
+            if len(self._overwritten) < _MAX_NAMED:
+                self._overwritten.add(path)
+            try:
+                self._flagged = self._flagged or Counter("syscalls/sys_enter_pwritev2", f"flags & {os.RWF_APPEND}", cgroup=cgroup)
+            except OSError as e:
+                self._on_failure(e)
+
     def _poll(self) -> None:
         with self._lock:
+            if self._flagged is not None and self._flagged.read():
+                what = "its write with RWF_APPEND may have overwritten what another process had appended to"
+                self._due |= {f"{what} {path}; open the file with O_APPEND instead" for path in self._overwritten}
             for key, watch in list(self._watches.items()):
                 has_exited = procfs.state(key[0]) is None
                 self._due |= watch.take()
@@ -144,5 +164,7 @@ class StaleAppends:
     def close(self) -> None:
         """Stop watching. Idempotent."""
         with self._lock:
+            if self._flagged is not None:
+                self._flagged.close()
             while self._watches:
                 self._watches.popitem()[1].close()
