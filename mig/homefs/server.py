@@ -131,7 +131,7 @@ class HomeServer:
         programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
         self.sharing = SharingTracker(
             self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
-            partial(check_stale_mapping, ask_caller, partial(listener.warn, unreliable=False)),
+            partial(check_stale_mapping, ask_caller, warn := partial(listener.warn, unreliable=False)), warn,
         )  # fmt: skip
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)

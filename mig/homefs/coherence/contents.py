@@ -15,15 +15,14 @@ import errno
 import logging
 import os
 import re
-import select
 import threading
 import time
 from collections.abc import Callable, Collection
 from functools import partial
 
-from mig import timeouts
 from mig.homefs import threads
-from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.event_thread import EventThread
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
 from mig.homefs.coherence.find_openers import Found, OpenerScanner
 from mig.homefs.guest import Key
@@ -44,10 +43,6 @@ FEW = 64
 """Up to this many open files, a broken lease is found by checking each.  Beyond it, leases are set up so that the signal names the
 descriptor.
 """
-BETWEEN_S = 0.005
-"""Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
-REQUEST_S = 0.002
-"""Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 DOUBT_S = 10.0
 """Seconds after which a shared file is scanned for again, because a reported open may have failed."""
 _INSTALLED = re.compile(r"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
@@ -65,31 +60,27 @@ class SharingTracker:
 
     def __init__(
         self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
-        programs: RunningPrograms, on_timeout: Callable[[int, str], None],
+        programs: RunningPrograms, on_timeout: Callable[[int, str], None], warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
         ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
         invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`. ``on_timeout`` gets the inode and path of a
-        file whose mappings a silent host has not invalidated.
+        file whose mappings a silent host has not invalidated. ``warn`` tells the user of an event that could not be handled.
         """
-        self._revoke, self._changes, self._opened, self._programs, self._on_timeout = revoke, changes, opened, programs, on_timeout
+        self._revoke, self._changes, self._opened, self._programs = revoke, changes, opened, programs
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
-        self._waiting: list[tuple[float, Once, tuple[int, str] | None]] = []  # opens at home, with monotonic deadlines: see _drop
         self._pid, self._copies = os.getpid(), copies
         self._scanner = OpenerScanner(guest)
-        self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._signals = openers.signals()
         self._events: openers.Openers | None = None
         try:
             self._events = openers.Openers(denies=True)
         except OSError as e:
             log.warning("files that the guest writes are not cached, because opens by other processes cannot be watched: %s", e)
-        self._thread = threading.Thread(target=self._listen, name="sharing", daemon=True)
-        self._thread.start()
+        self._thread = EventThread(self._events, changes, self._on_event, self._on_lease_break, on_timeout, warn)
 
     # -- for the guest ---------------------------------------------------------------------------------------------------------------
 
@@ -232,8 +223,7 @@ class SharingTracker:
 
     def end(self) -> None:
         """Stop the event thread and unblock all processes at home that wait in open(2)."""
-        os.eventfd_write(self._end, 1)
-        self._thread.join(timeouts.DROPPED())
+        self._thread.stop()
         self._scanner.close()
 
     # -- our own descriptors ---------------------------------------------------------------------------------------------------------
@@ -372,79 +362,47 @@ class SharingTracker:
 
         self._scanner.schedule(use.key, found, after_s=SETTLE_S, among=reader)
 
-    def _listen(self) -> None:
-        poll = select.poll()
-        for fd in (self._end, self._signals, self._events.fd if self._events else -1, self._changes.fd):
-            if fd >= 0:
-                poll.register(fd, select.POLLIN)
-        poll.register(mount_table := os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)
-        deaf_until = 0.0  # to changes
-        while True:
-            self._waiting = [entry for entry in self._waiting if not entry[1].made]
-            if deaf_until and deaf_until <= time.monotonic():
-                deaf_until = 0.0
-                poll.register(self._changes.fd, select.POLLIN)
-            next_up = [until for until, *_ in self._waiting[:1]] + [deaf_until] * bool(deaf_until)
-            wait = min(next_up) - time.monotonic() if next_up else None
-            ready = {fd for fd, _ in poll.poll(None if wait is None else max(0.0, wait) * 1000)}
-            if self._end in ready:
-                break
-            if self._events is not None and self._events.fd in ready:
-                for e in self._events.read_or_skip():
-                    self._on_event(self._events, e)
-            if self._changes.fd in ready:
-                if time.monotonic() - self._changes.checked_at > REQUEST_S:
-                    self._changes.catch_up()
-                poll.unregister(self._changes.fd)
-                deaf_until = time.monotonic() + BETWEEN_S
-            if mount_table in ready:
-                self._changes.catch_up()
-            if self._signals in ready:
-                self._on_lease_break(*openers.broken(self._signals))
-            for until, go_on, file in self._waiting:
-                if until <= time.monotonic() and not go_on.made:
-                    log.warning("a program at home opened a file although the guest's host did not answer: the guest may read stale data")
-                    if file is not None:
-                        self._on_timeout(*file)
-                    go_on()
-        for _, go_on, _ in self._waiting:
-            go_on()
-        os.close(self._signals)
-        os.close(mount_table)
-        if self._events is not None:
-            self._events.close()
-
     def _drop(self, key: Key, go_on: Callable[[], None], path: str) -> None:
         """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout reports ``path``, if any."""
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once := Once(go_on), (key[1], path) if path else None))
+        self._thread.limit(once := Once(go_on), (key[1], path) if path else None)
         self._revoke(key, once)
 
     def _on_lease_break(self, fds: list[int], lost: bool) -> None:
         """Handle broken leases: processes at home are waiting to open these files for writing."""
-        waited_for: list[tuple[FileState, int]] = []
+        waited_for: list[tuple[Key, Callable[[], None], str]] = []
         with self._lock:
             leased = {use.lease: use for use in self._uses.values() if use.lease >= 0}
             for fd in [fd for fd in leased if not openers.has_lease(fd)] if lost else fds:
                 if (use := leased.get(fd)) is not None:
                     use.lease = -1
-                    waited_for.append((use, os.dup(fd)))  # a duplicate: the guest may close its own meanwhile
-        for use, fd in waited_for:
-            self._watch(use, fd, maybe_others=lambda: False)
-            use.opened_for_writing(UNKNOWN, time.monotonic())
-            self._drop(use.key, partial(_release_lease, fd), os.readlink(f"/proc/self/fd/{fd}"))
+                    self._watch(use, fd, maybe_others=lambda: False)
+                    use.opened_for_writing(UNKNOWN, time.monotonic())
+                    path = os.readlink(f"/proc/self/fd/{fd}")
+                    try:
+                        release = partial(_release_lease, os.dup(fd))  # a duplicate: the guest may close its own meanwhile
+                    except OSError:  # EMFILE
+                        release = partial(self._release_own_lease, use, fd)
+                    waited_for.append((use.key, release, path))
+        for entry in waited_for:
+            self._drop(*entry)
 
-    def _on_event(self, events: openers.Openers, e: openers.Event) -> None:
-        """Handle a fanotify event: a process opens or has closed a watched file."""
+    def _release_own_lease(self, use: FileState, fd: int) -> None:
+        with self._lock:
+            if fd in use.readers and use.lease != fd:
+                openers.drop_lease(fd)
+
+    def _on_event(self, events: openers.Openers, e: openers.Event, done: Once) -> None:
+        """Handle a fanotify event: a process opens or has closed a watched file.  ``done`` ends the event."""
         if e.pid == self._pid or self._copies(e.pid):
-            events.dismiss(e)
+            done(instead=partial(events.dismiss, e))
             return
         s = os.fstat(e.fd)
         use = self._uses.get((s.st_dev, s.st_ino))
         if use is None or not use.watched:
-            events.dismiss(e)
+            done(instead=partial(events.dismiss, e))
             return
         if not e.asks:
-            os.close(e.fd)
+            done()
             with self._lock:
                 look = use.closed(wrote=e.wrote)
             if look:
@@ -452,12 +410,12 @@ class SharingTracker:
             return
         writes = openers.opens_to_write(e.pid)
         if writes and s.st_mode & 0o111 and use.lease >= 0 and is_binary(e.fd) and openers.open_modes(e.pid) == {True}:
-            self._on_program_write(events, e, use)
+            self._on_program_write(events, e, use, done)
             return
         if writes:
             self._note_writer(use, e.pid)
         if not writes and not use.writers:
-            events.allow(e.fd)  # two readers
+            done()  # two readers
             return
         if not writes and use.mappers:
             with self._lock:
@@ -466,7 +424,7 @@ class SharingTracker:
         path = os.readlink(f"/proc/self/fd/{e.fd}")
 
         def allow() -> None:
-            events.allow(e.fd)
+            done()
             if writes and use.mappers:
                 self._opened(use.key, path, e.pid)
 
@@ -474,10 +432,9 @@ class SharingTracker:
         if not writes:
             self._may_map(use, e.pid)
 
-    def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState) -> None:
+    def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState, allow: Once) -> None:
         """Deny a writer's open of a program if the guest executes it."""
-        allow = Once(partial(events.allow, e.fd))
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), allow, None))
+        self._thread.limit(allow, None)
 
         def answered(is_running: bool) -> None:
             if is_running:

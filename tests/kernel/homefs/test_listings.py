@@ -18,8 +18,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.thorough
 
 _CHANGE = """
-from mig.homefs.coherence import contents, listings
-contents.BETWEEN_S, listings.BUSY_S = 3600, 0
+from mig.homefs.coherence import event_thread, listings
+event_thread.BETWEEN_S, listings.BUSY_S = 3600, 0
 """
 """A change with which the server reads inotify only for a request or the barrier, and lists a directory again at once."""
 _RECREATES = """

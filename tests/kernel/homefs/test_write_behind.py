@@ -40,10 +40,10 @@ _FORGIVING = "from mig.homefs.coherence import file_state; file_state.LATELY_S =
 """A change with which a file is delegated again as soon as home has closed it."""
 _CHMOD_DURING_LOOKUP = """
 import os, time
-from mig.homefs.coherence import contents
+from mig.homefs.coherence import event_thread
 from mig.homefs.nodes import NodeTable
 from mig.kernel import syscalls
-contents.BETWEEN_S = 3600
+event_thread.BETWEEN_S = 3600
 def lookup(self, parent, name, inner=NodeTable.lookup, **options):
     if any(node.name == name == b"it" and node.handles for node in self.by_id.values()):
         with syscalls.as_root(): os.chmod(name, 0o444, dir_fd=self.get(parent).fd)

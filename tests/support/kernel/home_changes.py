@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 SLOW_INVALIDATIONS = """
-from mig.homefs.coherence import contents
-contents.BETWEEN_S = 3600
+from mig.homefs.coherence import event_thread
+event_thread.BETWEEN_S = 3600
 """
 """A change with which the server reads inotify only for a request or the barrier, so that a missing order is sure to show."""
 
