@@ -229,6 +229,8 @@ class HostSource(SourceBase):
                 expire = self.keeper.ask_agent(self._expire(), home.Expired)
                 expired, self.rest = await all_of(expire, self.proxies.drain())
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
+                if expired.error:
+                    raise MoveFailed(expired.error)
                 if renamed := set(expired.misnamed) - self.misnamed:
                     raise _renamed_error(renamed)
                 self._refuse_copies(expired.originals)

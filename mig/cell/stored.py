@@ -24,7 +24,7 @@ from mig.cell.keeper_base import KeeperBase
 from mig.cpu.features import Abilities
 from mig.cpu.programs import together
 from mig.criu import images, io_uring, opened_paths
-from mig.errors import CannotMove, MigError
+from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs
 from mig.messages import home
@@ -174,7 +174,8 @@ class StoredSource:
             case Step.SHIP:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)
-                await self.stored.ask_agent(home.Expire(), home.Expired)
+                if error := (await self.stored.ask_agent(home.Expire(), home.Expired)).error:
+                    raise MoveFailed(error)
                 kept = self.stored
                 self.bytes = await self._ship(rest=kept.rest, settings=kept.settings, uses=kept.uses, sockets=kept.sockets)
             case Step.RESTORE:

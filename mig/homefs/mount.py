@@ -353,15 +353,16 @@ class Mount:
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
             self.invalidator.notify(names, in_order=False)
 
-    def expire(self, *, heard: bool = True, but: Collection[int] = ()) -> bool:
+    def expire(self, *, heard: bool = True, but: Collection[int] = (), may_time_out: bool = False) -> bool:
         """Expire the host's cached entries and attributes, and return whether it confirmed in time.  The nodes ``but`` are skipped, and
         without ``heard`` so are watched directories.
 
-        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.
+        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.  With ``may_time_out`` so it does for a host
+        that does not confirm, and fails only if that is still connected and may have stale pages, which have no timeout.
         """
         same, changed = self.operations.opened_ahead()
         if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
-            return False
+            return may_time_out and not self.invalidator.is_connected
         names, nodes, last = self.nodes.cached_metadata(heard=heard, but=but)
         nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
@@ -371,7 +372,9 @@ class Mount:
         done = self._invalidate_and_wait(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
         if done:
             self.nodes.expired(nodes)
-        return done
+        elif may_time_out and self.invalidator.is_connected:
+            time.sleep(max(0.0, last + ARRIVED_S - time.monotonic()))
+        return done or may_time_out
 
     def _invalidate_and_wait(self, messages: list[bytes], *, in_order: bool = False) -> bool:
         """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""

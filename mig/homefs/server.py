@@ -262,9 +262,9 @@ class HomeServer:
             return list(self._mounts.values())
 
     def expire(self, *, heard: bool = True) -> bool:
-        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether all confirmed."""
+        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether nothing stale is left."""
         self.changes.catch_up()
-        return all([m.expire(heard=heard) for m in self.mounts()])
+        return all([m.expire(heard=heard, may_time_out=True) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
         """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the hosts."""

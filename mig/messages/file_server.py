@@ -91,7 +91,7 @@ class Expired(Message, op="expired", by="the file server"):
     """The hosts' cached directory entries have been invalidated."""
 
     complete: bool
-    """Whether all hosts have confirmed the invalidation."""
+    """Whether all hosts have confirmed the invalidation, or what they had cached has timed out."""
     misnamed: list[str]
     """Paths under which hosts know open files that were renamed or replaced at home."""
 

@@ -416,6 +416,8 @@ class Expired(Message, op="expired", by="the agent"):
     """Open files of the guest that were renamed or replaced at home."""
     originals: list[Original] = field(default_factory=list)
     """Unlinked files that the guest shares with processes at home."""
+    error: str = ""
+    """Why the move must be rolled back, if it must."""
 
 
 @record(frozen=True, kw_only=True)

@@ -23,7 +23,7 @@ from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.agent.resources.name_claims import NameClaims
-from mig.errors import CannotMove
+from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import clocks, ipc, mount_api, procfs
@@ -189,9 +189,12 @@ class Resources:
         """Invalidate the names that the destination may have cached. Return the guest's open files that were renamed or replaced at
         home.
 
-        Names whose changes inotify would report are invalidated only if ``heard``.
+        Names whose changes inotify would report are invalidated only if ``heard``. Raises :class:`MoveFailed` if stale data remains.
         """
-        return (await self.files.ask(f.Expire(heard=heard), f.Expired)).misnamed
+        expired = await self.files.ask(f.Expire(heard=heard), f.Expired)
+        if not expired.complete:
+            raise MoveFailed("a file that it has mapped has changed, and a host does not confirm that it has dropped the old contents")
+        return expired.misnamed
 
     async def shared_unlinked(self) -> list[f.Original]:
         """Return the unlinked files that the dumped, frozen guest shares with processes at home. Also notes its SQLite databases."""
@@ -312,12 +315,15 @@ class Resources:
                 originals = self._originals if self._keepers.is_local(k) else []
                 await k.send(home.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
             case home.Expire(leaves=leaves, unread=unread, heard=heard):
-                misnamed = await self.expire_names(heard=heard)
+                try:
+                    misnamed, error = await self.expire_names(heard=heard), ""
+                except MoveFailed as e:
+                    misnamed, error = [], e.message
                 self._originals = await self.shared_unlinked()
                 if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
-                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals))
+                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error))
             case home.AskReplaced():
                 await k.send(home.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
             case home.KeepNames(names=names):

@@ -116,6 +116,11 @@ class Invalidator:
         _finish(sent, False)
 
     @property
+    def is_connected(self) -> bool:
+        """Whether the host has its connection, without which its mount ends."""
+        return self._sock is not None
+
+    @property
     def waiting(self) -> bool:
         """Whether any invalidation is still unacknowledged."""
         return bool(self._sent)
