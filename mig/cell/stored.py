@@ -24,7 +24,7 @@ from mig.cell.keeper_base import KeeperBase
 from mig.cpu.features import Abilities
 from mig.cpu.programs import together
 from mig.criu import images, io_uring, opened_paths
-from mig.errors import CannotMove, MigError
+from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs
 from mig.messages import home
@@ -94,7 +94,8 @@ class StoredKeeper(KeeperBase):
         self.row.state, self.row.since = "stored", time.time()
         each = {p: a for p, text in self.uses.items() if (a := Abilities.from_text(text)) is not None}
         uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened_paths.sockets(self.img)}
-        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=opened_paths.bound(self.img), addresses=sorted(addresses))
+        bound, has_locks = opened_paths.bound(self.img), bool(images.locks(self.img))
+        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=bound, addresses=sorted(addresses), has_locks=has_locks)
         await self.tell_agent(stored)
         self.watchers.start()
         self._tasks.spawn(self._read_agent())
@@ -173,7 +174,8 @@ class StoredSource:
             case Step.SHIP:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)
-                await self.stored.ask_agent(home.Expire(), home.Expired)
+                if error := (await self.stored.ask_agent(home.Expire(), home.Expired)).error:
+                    raise MoveFailed(error)
                 kept = self.stored
                 self.bytes = await self._ship(rest=kept.rest, settings=kept.settings, uses=kept.uses, sockets=kept.sockets)
             case Step.RESTORE:

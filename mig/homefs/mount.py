@@ -123,6 +123,7 @@ class Mount:
         """Create the state that belongs to one guest, and the dispatch table."""
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying)
+        self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
         warn = partial(server.listener.warn, unreliable=False)
@@ -217,12 +218,23 @@ class Mount:
         self.operations.table = self._prefetch.wrap(self.operations.table)
 
     def _may_prefetch(self, server: SharedState) -> bool:
-        """Return whether requests may come ahead of the guest.  A checkpoint or guard would take their files for its inputs."""
-        return self._may_delegate(server) and not self._access_log.on
+        """Return whether requests may come ahead of the guest."""
+        return server.host_cache.writes and not server.host_cache.sees_misses and not server.unwritten.why
 
     def _may_delegate(self, server: SharedState) -> bool:
-        """Return whether requests may follow behind.  With an undo log a close may wait for the keeper, whose answer would wait for it."""
-        return server.host_cache.writes and not server.undo_log.on and not server.unwritten.why
+        """Return whether requests may follow behind.
+
+        With checkpoints, a close that frees a lock waits for the keeper, whose answer would wait for that close.  With a replica of the
+        undo log, a write fails when its lease has ended.
+        """
+        if (server.host_cache.is_logged and self._has_locked) or server.undo_log.replica is not None:
+            return False
+        return server.host_cache.writes and not server.unwritten.why
+
+    def note_lock_request(self) -> bool:
+        """Record that the guest uses locks, and return whether the host's delegations must be revoked for that."""
+        is_first, self._has_locked = not self._has_locked, True
+        return is_first and self._policy.is_logged and self._write_behind.is_wanted
 
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool:
         """Try to delegate a file's record locks to the owner whose request has just succeeded (:meth:`LockTable.delegate`)."""
@@ -341,15 +353,16 @@ class Mount:
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
             self.invalidator.notify(names, in_order=False)
 
-    def expire(self, *, heard: bool = True, but: Collection[int] = ()) -> bool:
+    def expire(self, *, heard: bool = True, but: Collection[int] = (), may_time_out: bool = False) -> bool:
         """Expire the host's cached entries and attributes, and return whether it confirmed in time.  The nodes ``but`` are skipped, and
         without ``heard`` so are watched directories.
 
-        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.
+        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.  With ``may_time_out`` so it does for a host
+        that does not confirm, and fails only if that is still connected and may have stale pages, which have no timeout.
         """
         same, changed = self.operations.opened_ahead()
         if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
-            return False
+            return may_time_out and not self.invalidator.is_connected
         names, nodes, last = self.nodes.cached_metadata(heard=heard, but=but)
         nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
@@ -359,7 +372,9 @@ class Mount:
         done = self._invalidate_and_wait(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
         if done:
             self.nodes.expired(nodes)
-        return done
+        elif may_time_out and self.invalidator.is_connected:
+            time.sleep(max(0.0, last + ARRIVED_S - time.monotonic()))
+        return done or may_time_out
 
     def _invalidate_and_wait(self, messages: list[bytes], *, in_order: bool = False) -> bool:
         """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""

@@ -131,7 +131,7 @@ class HomeServer:
         programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
         self.sharing = SharingTracker(
             self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
-            partial(check_stale_mapping, ask_caller, partial(listener.warn, unreliable=False)),
+            partial(check_stale_mapping, ask_caller, warn := partial(listener.warn, unreliable=False)), warn,
         )  # fmt: skip
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
@@ -143,8 +143,8 @@ class HomeServer:
     def start_barrier(self, relay: socket.socket) -> None:
         """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
         relay.set_inheritable(False)
-        self.host_cache.names = self.host_cache.opens = True
-        self.host_cache.writes = not self._is_partial
+        self.host_cache.names = True
+        self.host_cache.opens = self.host_cache.writes = not self._is_partial
         args = relay, self.changes, self._wait_for_hosts, lambda: [m.renames for m in self.mounts()]
         threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 
@@ -152,10 +152,10 @@ class HomeServer:
         for m in self.mounts():
             m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S)
 
-    def see_all_opens(self) -> None:
-        """Stop hosts from answering opens themselves, because they are logged from now on.  Raises :class:`MigError`."""
-        if self.host_cache.opens:
-            self.host_cache.opens = self.host_cache.writes = False
+    def begin_logging(self) -> None:
+        """Revoke the replies that hosts have cached before the guest's accesses were logged.  Raises :class:`MigError`."""
+        if not self.host_cache.is_logged:
+            self.host_cache.is_logged = True
             if not all([m.drop_host_cache() for m in self.mounts()]):
                 raise MigError("the guest's host does not confirm that it has dropped its cache of open files")
 
@@ -262,9 +262,9 @@ class HomeServer:
             return list(self._mounts.values())
 
     def expire(self, *, heard: bool = True) -> bool:
-        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether all confirmed."""
+        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether nothing stale is left."""
         self.changes.catch_up()
-        return all([m.expire(heard=heard) for m in self.mounts()])
+        return all([m.expire(heard=heard, may_time_out=True) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
         """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the hosts."""
@@ -362,7 +362,7 @@ class HomeServer:
     def park(self) -> bool:
         """Release everything of a guest that has exited, except its one mount (:meth:`Mount.park`).  Returns whether that succeeded."""
         mounts = self.mounts()
-        if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
+        if len(mounts) != 1 or not self.host_cache.opens or self.host_cache.is_logged or self.unwritten.why or not mounts[0].park():
             return False
         self._token = os.urandom(p.TOKEN_SIZE)
         self.descriptions.take(0, {})

@@ -82,6 +82,8 @@ class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """The PID of the agent, which has the files open."""
     fds: dict[int, int]
     """The agent's descriptor for each file, by index in the guest's facts."""
+    leaving: list[int] | None = None
+    """Before the guest's first move: its processes, whose open files keep their inode numbers."""
 
 
 @record(frozen=True, kw_only=True)
@@ -89,7 +91,7 @@ class Expired(Message, op="expired", by="the file server"):
     """The hosts' cached directory entries have been invalidated."""
 
     complete: bool
-    """Whether all hosts have confirmed the invalidation."""
+    """Whether all hosts have confirmed the invalidation, or what they had cached has timed out."""
     misnamed: list[str]
     """Paths under which hosts know open files that were renamed or replaced at home."""
 

@@ -23,7 +23,7 @@ from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.agent.resources.name_claims import NameClaims
-from mig.errors import CannotMove
+from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import clocks, ipc, mount_api, procfs
@@ -123,6 +123,7 @@ class Resources:
             await self._files.stop()
             self._files = self.view = None
         self.externals.open(facts)
+        leaving = list(facts.tree) if self._files is None and not self.root else None
         if self._files is None:
             groups = {facts.uid: list(procfs.status(self._guest.pid).groups)}
             guest = Guest.of(self._guest.pid, facts.tree)
@@ -135,7 +136,7 @@ class Resources:
                 addr, token, groups, guest, self._guest.pid, self.root, self.view
             )
             await self._configure_server()
-        await self._share()
+        await self._share(leaving)
 
     @property
     def _is_plain(self) -> bool:
@@ -155,8 +156,8 @@ class Resources:
             return self.view is None and not facts.has_view
         return mount_api.place(self.view.path) == mount_api.place(f"/proc/{self._guest.pid}/root")
 
-    async def _share(self) -> None:
-        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
+    async def _share(self, leaving: list[int] | None = None) -> None:
+        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files(), leaving=leaving), f.Shared)
 
     async def _configure_server(self) -> None:
         """Set up a file server that has just started."""
@@ -172,7 +173,7 @@ class Resources:
 
     async def restart_file_server(self) -> None:
         """Replace the file server if it was killed. The new one has no locks, checkpoint marks or mounts."""
-        if self.files.proc.poll() is not None:
+        if self.files.has_exited:
             log.warning("the guest's file server was killed: another takes its place")
             await self.files.stop()
             self._files = await self.files.again(self._guest.pid)
@@ -188,9 +189,12 @@ class Resources:
         """Invalidate the names that the destination may have cached. Return the guest's open files that were renamed or replaced at
         home.
 
-        Names whose changes inotify would report are invalidated only if ``heard``.
+        Names whose changes inotify would report are invalidated only if ``heard``. Raises :class:`MoveFailed` if stale data remains.
         """
-        return (await self.files.ask(f.Expire(heard=heard), f.Expired)).misnamed
+        expired = await self.files.ask(f.Expire(heard=heard), f.Expired)
+        if not expired.complete:
+            raise MoveFailed("a file that it has mapped has changed, and a host does not confirm that it has dropped the old contents")
+        return expired.misnamed
 
     async def shared_unlinked(self) -> list[f.Original]:
         """Return the unlinked files that the dumped, frozen guest shares with processes at home. Also notes its SQLite databases."""
@@ -311,12 +315,15 @@ class Resources:
                 originals = self._originals if self._keepers.is_local(k) else []
                 await k.send(home.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
             case home.Expire(leaves=leaves, unread=unread, heard=heard):
-                misnamed = await self.expire_names(heard=heard)
+                try:
+                    misnamed, error = await self.expire_names(heard=heard), ""
+                except MoveFailed as e:
+                    misnamed, error = [], e.message
                 self._originals = await self.shared_unlinked()
                 if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
-                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals))
+                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error))
             case home.AskReplaced():
                 await k.send(home.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
             case home.KeepNames(names=names):

@@ -18,8 +18,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.thorough
 
 _CHANGE = """
-from mig.homefs.coherence import contents, listings
-contents.BETWEEN_S, listings.BUSY_S = 3600, 0
+from mig.homefs.coherence import event_thread, listings
+event_thread.BETWEEN_S, listings.BUSY_S = 3600, 0
 """
 """A change with which the server reads inotify only for a request or the barrier, and lists a directory again at once."""
 _RECREATES = """
@@ -126,5 +126,5 @@ def test_an_unreadable_or_huge_directory_or_one_with_other_letters_is_not_listed
 def test_listings_end_once_lookups_are_logged(guest: RelayedGuest) -> None:
     make(guest.here / "d")
     until(lambda: is_listed(guest, "d"))
-    guest.home.ask("track files")
+    guest.home.ask("track files", removed=[b"/tmp/removed-by-a-boot"])
     assert not is_listed(guest, "d")
