@@ -180,6 +180,12 @@ class DeputyHandle:
             raise ProcessLookupError("the guest has no deputy at home")
         return await self._deputy.reach(to, kind)
 
+    async def cancel_death_signal(self) -> None:
+        """Call :meth:`DeputyLink.cancel_death_signal` after the conversion."""
+        await self._in_place.wait()
+        if (deputy := self.link) is not None:
+            deputy.cancel_death_signal()
+
     def is_stopped(self) -> bool:
         """Return whether the deputy is stopped by a signal."""
         return self._deputy is not None and procfs.state(self.pid) == "T"

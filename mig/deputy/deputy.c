@@ -16,6 +16,7 @@
  *                       S run the spawner that comes with the next packet, on the link that comes with the one after
  *                       N take the name and arguments in the next packet      G join process group a (see join_group)
  *                       F fork a successor, answer with F (a = its pid, or -errno), and end as wait status a says
+ *                       P cancel the signal at our parent's death
  * The layout is mirrored in link.py. */
 
 #include "syscalls.h"
@@ -29,7 +30,7 @@ enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_
 enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
 enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19 };
 enum { SIG_UNBLOCK = 1, SIG_SETMASK = 2, SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
-enum { PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
+enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
 enum { WNOHANG = 1, WALL = 0x40000000, SIGSET_BYTES = 8 };
 
 struct pollfd { int fd; short events, revents; };
@@ -242,6 +243,8 @@ __attribute__((used)) void deputy(L *sp)
 				run_spawner();
 			else if (order.op == 'N')
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
+			else if (order.op == 'P')
+				sc(PRCTL, PR_SET_PDEATHSIG, 0, 0, 0);
 			else if (order.op == 'G')
 				join_group(order.a);
 			else if (order.op == 'F') {

@@ -137,6 +137,11 @@ def group_packet(pgid: int) -> bytes:
     return HEAD.pack(b"G", pgid, 0)
 
 
+def no_death_signal_packet() -> bytes:
+    """Build the request to cancel the parent-death signal, which the deputy has kept from the original."""
+    return HEAD.pack(b"P", 0, 0)
+
+
 def reap_packet() -> bytes:
     """Build the request to reap children that exit without SIGCHLD, namely the memory holder."""
     return HEAD.pack(b"R", 0, 0)

@@ -115,3 +115,33 @@ def test_a_guest_that_asks_for_it_on_its_host_is_signalled_at_its_parents_death(
         pid = s.ask("p.pid")
         assert s.end() == 0
         lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")
+
+
+ORPHAN = """
+import ctypes, os, signal, sys
+first, second = signal.SIGRTMIN, signal.SIGRTMIN + 1
+signal.pthread_sigmask(signal.SIG_BLOCK, [first, second, signal.SIGUSR1])
+ask = lambda sig: ctypes.CDLL(None).prctl(1, int(sig))
+ask(first)
+print(os.getpid(), flush=True)
+signal.sigwait([signal.SIGUSR1])
+exec(sys.argv[1])
+info = signal.sigwaitinfo([first, second])
+while info:
+    print("first" if info.si_signo == first else "second")
+    info = signal.sigtimedwait([first, second], 2)
+"""
+
+
+@pytest.mark.parametrize(("on_host", "arrives"), [("", "first"), ("ask(first)", "first"), ("ask(second)", "second")])
+def test_only_the_last_parent_death_signal_arrives_and_once(lab: Any, on_host: str, arrives: str) -> None:
+    mark = "open('/proc/locks').close()"  # its event follows the report of the request
+    shell = lab.spawn("n1", ["sh", "-c", 'python3 -Sc "$0" "$1" & wait', ORPHAN, f"{on_host}\n{mark}"], 1000)
+    lab.wait_for(lambda: "\n" in lab.output("n1", shell), "the PID of the guest")
+    migrate(lab, pid := int(lab.output("n1", shell)), "n2")
+    lab.signal("n1", pid, signal.SIGUSR1)
+    lab.wait_for(lambda: lab.events("n1", kind="error", pid=pid), "home knows what it has done")
+    lab.wait_for(lambda: lab.run("n1", f"ps -o stat= -p {pid}").stdout.startswith("S"), "its deputy is idle")
+    lab.signal("n1", shell, signal.SIGKILL)
+    lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")
+    assert [line for line in lab.output("n1", shell).splitlines() if line in ("first", "second")] == [arrives]

@@ -62,6 +62,7 @@ class Children:
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
         self._parent_watch: asyncio.Future[None] | None = None
+        self._death_signal = 0
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
 
@@ -146,15 +147,21 @@ class Children:
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
             case ParentDeathSignal(sig=sig):
-                if self._parent_watch is not None:
-                    self._parent_watch.cancel()
-                if 0 < sig < signal.NSIG and k.epoch == self._guest.life.epoch:
-                    self._parent_watch = self._guest.tasks.spawn(self._signal_at_parents_death(sig))
+                if 0 <= sig < signal.NSIG and k.epoch == self._guest.life.epoch:
+                    self._set_death_signal(sig)
             case _:
                 return False
         return True
 
-    async def _signal_at_parents_death(self, sig: int) -> None:
+    def _set_death_signal(self, sig: int) -> None:
+        """Replace the root's parent-death signal. Each restore sets it again, which must not cancel one that is due."""
+        self._death_signal = sig
+        if sig and self._parent_watch is None:
+            self._parent_watch = self._guest.tasks.spawn(self._signal_at_parents_death())
+        if sig != signal.SIGKILL:  # that cannot arrive twice, and the deputy's also ends a guest that is stored
+            self._guest.tasks.spawn(self._deputy.cancel_death_signal())
+
+    async def _signal_at_parents_death(self) -> None:
         """Signal the root when its deputy gets another parent. Its parent in the cell is a placeholder, which never exits."""
         f = self._guest.facts
         with contextlib.suppress(ProcessLookupError):  # the root has exited
@@ -163,7 +170,7 @@ class Children:
             while procfs.stat(f.pid).ppid == f.ppid:
                 await asyncio.sleep(_POLL_S)
             await asyncio.sleep(_POLL_S)  # a part's parent is a deputy, which may only be getting replaced
-            if self._guest.pid == f.pid and procfs.state(f.ppid) in (None, "Z"):
+            if (sig := self._death_signal) and self._guest.pid == f.pid and procfs.state(f.ppid) in (None, "Z"):
                 self.forward(ChildSignal(pid=f.pid, sig=sig, origin=Origin(pid=f.ppid, uid=f.uid)))
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
