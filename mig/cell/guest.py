@@ -120,7 +120,7 @@ class Guest:
 
     def kill(self, pid: int, sig: int, origin: Origin | None, *, reaches_parts: bool = False) -> None:
         """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
-        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and (reaches_parts or not _is_reverse_deputy(pid)):
+        if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and (reaches_parts or not is_reverse_deputy(pid)):
             uid = self.cell.spec.facts.uid
             if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program
                 origin = dataclasses.replace(origin, uid=uid)
@@ -166,7 +166,7 @@ def _runnable(pids: list[int]) -> dict[int, int]:
     return found
 
 
-def _is_reverse_deputy(pid: int) -> bool:
+def is_reverse_deputy(pid: int) -> bool:
     """Return whether the process would pass a signal with a sender on to a part, which has had it from its own deputy."""
     try:
         return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") == "deputy-reverse"

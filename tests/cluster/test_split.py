@@ -152,3 +152,23 @@ def test_only_a_signal_to_the_group_reaches_the_descendants_of_a_part(lab: Any, 
             lab.signal("n1", grandchild, signal.SIGTERM)
         assert s.end() == 0
     nothing_left(lab)
+
+
+@pytest.mark.thorough
+def test_only_sigstop_to_the_group_stops_the_descendants_of_a_part(lab: Any) -> None:
+    with parent(lab) as s:
+        pid = child(lab, s, "os.setsid(); p = subprocess.Popen(['sleep', '6019'])")
+        migrate(lab, pid, "n3")
+
+        def states() -> tuple[str, str]:
+            (row,) = (r for r in lab.guests("n1") if r["pid"] == pid)
+            return row["state"], lab.run("n3", "ps -o s= -p $(pgrep -xf 'sleep 6019')").stdout.strip()
+
+        for kill, descendant in (("kill", "S"), ("killpg", "T"), ("killpg", "T")):
+            s.do(f"os.{kill}({pid}, signal.SIGSTOP)")
+            lab.wait_for(lambda descendant=descendant: states() == ("stopped", descendant), f"{kill} has stopped them")
+            s.do(f"os.{kill}({pid}, signal.SIGCONT)")
+            lab.wait_for(lambda: states() == ("running", "S"), f"{kill} has continued them")
+        s.do(f"tell({pid}, '[p.terminate(), os._exit(-p.wait())]')")
+        assert s.ask(f"wait({pid})") == "status 15"
+        assert s.end() == 0 and s.last_words() == ""

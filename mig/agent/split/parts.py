@@ -309,7 +309,10 @@ class Parts:
 
     def _on_scan(self, processes: Mapping[int, Process]) -> None:
         for pid in self._relays.keys() & processes.keys():
-            self._relays[pid].on_scan(stopped=processes[pid].stopped)
+            self._relays[pid].on_scan(processes[pid])
+        for p in processes.values():
+            if p.ppid in self._relays and p.comm == b"mig-deputy":
+                self._relays[p.ppid].on_monitor_scan(p)
 
     # -- the part's life -------------------------------------------------------------------------------------------------------
 

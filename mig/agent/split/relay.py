@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 from mig.channels.records import RunReader
 from mig.deputy.link import HEAD, SI_QUEUE
-from mig.messages.children import Origin
+from mig.messages.children import Origin, Process
 from mig.tasks import Tasks
 
 _CHUNK = 65536
@@ -42,7 +42,9 @@ class Relay:
         self._progress, self._sending = asyncio.Event(), asyncio.Lock()
         self._tasks = Tasks()
         self._continues = 0
-        self._is_stopped = self._was_seen_stopped = False
+        self._is_stopped = self._is_group_stopped = False
+        self._reports: dict[int, Process] = {}
+        self._group_turn = asyncio.Lock()
         self.has_ended = False
         """Whether the reverse deputy was told to exit."""
         self.has_group_survived = False
@@ -62,13 +64,16 @@ class Relay:
                     self._on_signal(a, _origin(packet), from_guest=bool(b))
                 elif op == b"G":
                     if 0 < a < signal.NSIG:
-                        await self._signal_group(a, _origin(packet))
+                        self._is_group_stopped &= a != signal.SIGCONT
+                        await self._tasks.spawn(self._tell_group(a, _origin(packet)))
                 elif op == b"K":
                     self.has_group_survived = True
                 elif op == b"B" and a in self._outputs:
                     self._pumps[a].cancel()
                 elif a in self._answers and self._answers[a].empty():
                     self._answers[a].put_nowait(packet[HEAD.size :])
+        if self._is_group_stopped and (self.has_ended or self.has_group_survived):  # no monitor is left to report a SIGCONT
+            await self._tasks.spawn(self._tell_group(int(signal.SIGCONT), None))
 
     async def close(self) -> None:
         """Close the link and all pipes."""
@@ -147,12 +152,27 @@ class Relay:
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
             self._signal_part(sig, origin)
 
-    def on_scan(self, *, stopped: bool) -> None:
+    def _is_news(self, p: Process) -> bool:
+        """Return whether the process has continued or stopped. The keeper repeats a report if it has done both between two scans."""
+        last, self._reports[p.pid] = self._reports.get(p.pid), p
+        return p is not last and (p.stopped or (last is not None and last.stopped))
+
+    def on_scan(self, p: Process) -> None:
         """Handle the reverse deputy's state in a process scan, which is how a SIGSTOP to it becomes known."""
-        is_news, self._was_seen_stopped = stopped != self._was_seen_stopped, stopped
-        if is_news and stopped != self._is_stopped and not self.has_ended:
+        if self._is_news(p) and (stopped := p.stopped) != self._is_stopped and not self.has_ended:
             self._is_stopped = stopped
             self._signal_part(signal.SIGSTOP if stopped else signal.SIGCONT, None)
+
+    def on_monitor_scan(self, p: Process) -> None:
+        """Handle the group monitor's state in a process scan: only a SIGSTOP to the whole group stops it."""
+        if self._is_news(p) and (stopped := p.stopped) != self._is_group_stopped and not (stopped and self.has_ended):
+            self._is_group_stopped = stopped
+            self._tasks.spawn(self._tell_group(int(signal.SIGSTOP if stopped else signal.SIGCONT), None))
+
+    async def _tell_group(self, sig: int, origin: Origin | None) -> None:
+        """Signal the rest of the part's group. Each call is a task, so that they take their turns in the order of their creation."""
+        async with self._group_turn:
+            await self._signal_group(sig, origin)
 
     async def stop(self, sig: int) -> None:
         """Stop the reverse deputy with the signal that has stopped the part."""

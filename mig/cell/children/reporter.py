@@ -162,7 +162,10 @@ class ProcessReporter:
             if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid}:
                 found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
             else:
-                found, has_young = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
+                scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
+                found, has_young = scan.processes, scan.has_young
+                for pid in scan.stopped_again:  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
+                    self._sent.pop(pid, None)
             if is_held():
                 return True
             now = {p.pid: p for p in found.values()}

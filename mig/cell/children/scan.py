@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from mig.cell.guest import is_reverse_deputy
 from mig.deputy.link import MAX_ARGS
 from mig.kernel import procfs
 from mig.messages.children import Process
@@ -25,6 +26,8 @@ class Scan(NamedTuple):
     """The processes to report, by their PID on the host."""
     has_young: bool
     """Whether others were too young."""
+    stopped_again: Collection[int] = ()
+    """The reverse deputies and group monitors that were continued and stopped since the previous scan, by their PID in the cell."""
 
 
 class Scanner:
@@ -33,6 +36,8 @@ class Scanner:
     def __init__(self) -> None:
         self._known: dict[int, tuple[tuple[int, int, int, int, str], Process]] = {}
         """The latest description of each reported process, and the fields of its ``stat`` that it was derived from."""
+        self._switches: dict[int, str] = {}
+        """The context switches of each stopped reverse deputy and group monitor."""
 
     def scan(self, members: Collection[int], is_urgent: Callable[[int], bool]) -> Scan:
         """Describe ``members`` (host PIDs). This can block on the guest's memory, which holds the arguments.
@@ -41,16 +46,20 @@ class Scanner:
         """
         born_before = (time.clock_gettime(time.CLOCK_BOOTTIME) - MIN_AGE_S) * _TICKS_PER_S
         known, self._known, has_young = self._known, {}, False
+        before, self._switches = self._switches, {}
         for pid in members:
-            with contextlib.suppress(ProcessLookupError):
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # an exiting process gives either
                 stat = procfs.stat(pid)
                 if pid in known or stat.start <= born_before or stat.ppid not in members or is_urgent(procfs.inner(pid)):
                     key = stat.start, stat.ppid, stat.pgid, stat.sid, stat.comm
                     old_key, old = known.get(pid, (None, None))
                     self._known[pid] = key, _describe(stat, old, same_ids=key == old_key)
+                    if self._known[pid][1].stopped and is_reverse_deputy(pid):
+                        self._switches[pid] = procfs.status(pid).fields["voluntary_ctxt_switches"]
                 else:
                     has_young = True
-        return Scan({pid: process for pid, (_, process) in self._known.items()}, has_young)
+        again = [self._known[pid][1].pid for pid, count in self._switches.items() if before.get(pid, count) != count]
+        return Scan({pid: process for pid, (_, process) in self._known.items()}, has_young, again)
 
 
 def _is_stopped(stat: procfs.Stat) -> bool:
