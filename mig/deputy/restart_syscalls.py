@@ -17,16 +17,14 @@ import contextlib
 import ctypes
 import dataclasses
 import errno
-import logging
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from mig import losses
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv
 from mig.kernel.ptrace import U64, Tracee, user_regs_struct
-
-log = logging.getLogger(__name__)
 
 NR_CLONE, NR_VFORK, NR_CLONE3 = 56, 58, 435
 CLONE_VFORK = 0x4000
@@ -115,7 +113,8 @@ def _reenter(tid: int, regs: user_regs_struct) -> bool:
 def make_interruptible(tids: Iterable[int]) -> None:
     """Put restored threads that are rewound back into their calls. They must be frozen, and CRIU must have detached.
 
-    Does not raise: the guest has been accepted. A thread that cannot be traced has exited, or repeats its call after the handler.
+    Does not raise: the guest has been accepted. A living thread that cannot be traced repeats its call after the handler,
+    which is reported as a loss.
     """
     for tid in tids:
         try:
@@ -127,7 +126,8 @@ def make_interruptible(tids: Iterable[int]) -> None:
             finally:
                 tracee.detach()
         except OSError as e:
-            log.warning("a pending signal may not interrupt the system call of thread %d: %s", tid, e)
+            if e.errno not in (errno.ESRCH, errno.ECHILD) and procfs.state(tid) not in (None, "Z", "X"):
+                losses.report(f"a signal that arrived during its move may not have interrupted a system call ({e})")
 
 
 def repeated_timeout_s(c: Call) -> float:

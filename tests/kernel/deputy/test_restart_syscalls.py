@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from mig import losses
+from mig.agent.children.originals import stopped
 from mig.deputy import restart_syscalls
 from mig.deputy.restart_syscalls import ERESTARTNOHAND, Call
 from mig.kernel import procfs
@@ -117,6 +119,19 @@ def test_a_process_that_ended_meanwhile_is_left_out(start: Start) -> None:
     assert t.process.wait() == -signal.SIGKILL
     restart_syscalls.restart_and_thaw(calls, t.group.thaw)
     assert not t.group.is_frozen()
+
+
+def test_a_living_thread_that_cannot_be_put_back_into_its_call_is_reported(start: Start) -> None:
+    t = start(NANOSLEEP, "600")
+    losses.take()
+    with stopped(t.pid):  # a thread can have only one tracer
+        restart_syscalls.make_interruptible([t.pid])
+    (loss,) = losses.take()
+    assert "may not have interrupted" in loss
+    os.kill(t.pid, signal.SIGKILL)
+    until(lambda: procfs.state(t.pid) == "Z", "it is a zombie")
+    restart_syscalls.make_interruptible([t.pid, 2**22 - 1])
+    assert not losses.take()
 
 
 def test_which_registers_change() -> None:
