@@ -7,11 +7,13 @@ without its other end, or a file without its shared offset.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
-from mig.kernel import procfs
+from mig.kernel import libc, procfs
+from mig.process_names import NAMES, STANDBY
 
 _BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
 
@@ -27,12 +29,40 @@ def half_pipes(targets: procfs.Targets, known: Collection[str]) -> set[str]:
     return {pipe for pipe, found in ends.items() if found != _BOTH_ENDS}
 
 
-def inherited_files(targets: procfs.Targets, parent: int, known: Collection[int]) -> set[int]:
-    """Return the inode numbers, other than ``known``, of the files in ``targets`` that may be inherited from process ``parent``."""
+def names_outside(inside: Collection[int]) -> dict[str, list[tuple[int, int]]]:
+    """Return PID and descriptor of the files that processes other than ``inside`` have open, by name. Blocking.
+
+    File servers are left out: they have a descriptor for each file that they cache, and a guest's agent has those that it shares.
+    """
+    found: dict[str, list[tuple[int, int]]] = {}
+    for pid in {int(name) for name in os.listdir("/proc") if name.isdigit()}.difference(inside):
+        with contextlib.suppress(ProcessLookupError):
+            if procfs.comm(pid) not in (STANDBY, NAMES["mig.agent.fileserver"]):
+                for fd, to in procfs.targets([pid]).get(pid, {}).items():
+                    if to.startswith("/"):
+                        found.setdefault(to, []).append((pid, fd))
+    return found
+
+
+def shared_files(targets: procfs.Targets, parent: int, outside: Mapping[str, list[tuple[int, int]]], known: Collection[int]) -> set[int]:
+    """Return the inode numbers, other than ``known``, of the files in ``targets`` that may share their offset with another process.
+
+    That is ``parent``, or one in ``outside``, the result of :func:`names_outside`.
+    """
     names, found = {to for to in procfs.targets([parent]).get(parent, {}).values() if to.startswith("/")}, set()
     for pid, its in targets.items():
-        for fd in (fd for fd, to in its.items() if to in names):
+        for fd, to in ((fd, to) for fd, to in its.items() if to in names or to in outside):
             with contextlib.suppress(OSError):
-                if stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) and not procfs.descriptor(pid, fd).flags & os.O_PATH:
+                if not stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) or st.st_ino in known:
+                    continue
+                is_shared = to in names or any(_is_same(pid, fd, *other) for other in outside[to] if other[0] not in targets)
+                if is_shared and not procfs.descriptor(pid, fd).flags & os.O_PATH:
                     found.add(st.st_ino)
-    return found.difference(known)
+    return found
+
+
+def _is_same(pid: int, fd: int, other: int, others_fd: int) -> bool:
+    try:
+        return libc.kcmp(pid, other, libc.KCMP_FILE, fd, others_fd) == 0
+    except OSError as e:
+        return e.errno == errno.EBADF  # the other process may have renumbered it too

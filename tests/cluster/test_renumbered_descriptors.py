@@ -33,3 +33,10 @@ def test_it_moves_with_its_input_or_stays(lab: Any, given: str, first: str) -> N
     moves = f"{first}; kill -USR1 $!; for node in n3 n2 n3; do migrate $! $node >&2; done; touch go; kill -USR1 $!"
     said = lab.run("n1", f"{SETUP}{INPUTS[given]}; python3 -S reader <&5 5<&- & await ready; {moves}; wait $! && cat <&5", 1000, check=True)
     assert said.stdout == "1\n2\n", said.stderr
+
+
+def test_so_it_does_if_only_a_sibling_shares_the_file(lab: Any) -> None:
+    start = f"{INPUTS['file']}; {{ await read; cat <&5; }} & python3 -S reader <&5 5<&- & exec 5<&-; await ready"
+    moves = "kill -USR1 $!; for node in n3 n2 n3; do migrate $! $node >&2; done; kill -USR1 $!"
+    said = lab.run("n1", f"{SETUP}{start}; {moves}; wait $!; touch read; wait", 1000, check=True)
+    assert said.stdout == "1\n2\n", said.stderr

@@ -74,6 +74,7 @@ class HomeSource(SourceBase):
         self.old_groups: dict[int, Path] = {}
         self.captured = False
         self.seen: set[str] = set()
+        self._outside: dict[str, list[tuple[int, int]]] = {}
         self.converter: Helper | None = None
 
     async def do(self, step: Step) -> None:
@@ -167,9 +168,11 @@ class HomeSource(SourceBase):
         a.resources.network.join(1, a.listener.take(1, TUNNEL))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
-        """Start the converter too, while the destination prepares its cell."""
+        """Also start the converter and list the files of other processes, while the destination prepares its cell."""
         self.converter = Helper()
         await super().start_dumper(cell_init)
+        if self.held is None:  # else it was frozen while it was inspected
+            self._outside = await asyncio.to_thread(overlooked.names_outside, [os.getpid(), *procfs.tree(self.pid)])
 
     async def _inspect(self) -> ProcessFacts:
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""
@@ -213,7 +216,7 @@ class HomeSource(SourceBase):
             raise Changed(why)
         known = {e.key for e in self.facts.externals}
         served = {os.fstat(fd).st_ino for fd in self.home.resources.externals.files().values()}
-        files = overlooked.inherited_files(self.targets, self.facts.ppid, served)
+        files = overlooked.shared_files(self.targets, self.facts.ppid, self._outside, served)
         if _special(self.targets) - self.seen - known or overlooked.half_pipes(self.targets, known) or files:
             again = gather(self.pid, frozen=True, ignore=[os.getpid()], by_hand=self.home.by_hand)  # we have its shared memory open
             if again.reasons:
