@@ -49,6 +49,7 @@ from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.pid_files import PidFileLayer
+from mig.homefs.special.proc_links import ProcLinkLayer
 from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -141,6 +142,7 @@ class Mount:
         self._truncation = TruncationLayer(self.operations, server.ask_caller)
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
+        self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
         self._watches = WatchLayer(self.nodes, self.handles)
         if self._is_inherited:
             self._host_cache.rebind(self.operations)
@@ -168,7 +170,7 @@ class Mount:
             if time.monotonic() > deadline or not self.sockets:
                 return False
             time.sleep(0.002)
-        if self.fenced or not self.operations.expires_only or len(self.nodes.by_id) > parking.MAX_NODES:
+        if self.fenced or not self.operations.expires_only or len(self.nodes.by_id) > parking.MAX_NODES or self._proc_links.is_any_cached:
             return False
         self._prefetch.stop()
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)
@@ -207,7 +209,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._appends.wrap(self._pid_files.wrap(self.operations.table))
+        self.operations.table = self._appends.wrap(self._pid_files.wrap(self._proc_links.wrap(self.operations.table)))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:

@@ -143,3 +143,24 @@ def test_so_is_one_for_a_descendant_that_has_left_with_a_part(lab: Any) -> None:
         migrate(lab, part, "n3")
         lab.wait_for(lambda: not s.ask(f"exists({grandchild})") and lab.events("n1", kind="error", pid=s.pid), "its user is told")
         assert f"process {grandchild} does not exist" in lab.events("n1", kind="error", pid=s.pid)[0]["error"]
+
+
+def through_link(lab: Any, target: str, path: str) -> Any:
+    """Have a guest test ``path``, in which ``link`` leads to ``target``."""
+    job = f"mosrun -N n2 sh -c 'test -d /.cell && test -e {path} || echo none'"
+    return lab.run("n1", f'cd "$(mktemp -dp /tmp)"; ln -s {target} link; {job}; rm -r "$PWD"', 1000, check=True)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("target", "path"), [("/proc/{}", "link"), ("../../proc/{}/stat", "link"), ("/proc/", "link/{}")])
+def test_a_lookup_through_a_symbolic_link_is_reported(lab: Any, target: str, path: str) -> None:
+    at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])
+    said = through_link(lab, target.format(at_home), path.format(at_home))
+    warning = f"was told that process {at_home} does not exist" if path == "link" else "has searched the processes on n2"
+    assert (said.stdout, said.stderr.count(warning)) == ("none\n", 1)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("target", ["/proc/self/mounts", "/proc/1", "/proc/$(sh -c 'echo $$')", "proc/$$"])
+def test_a_link_that_names_no_process_at_home_is_not(lab: Any, target: str) -> None:
+    assert through_link(lab, target, "link").stderr == ""

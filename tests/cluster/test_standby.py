@@ -222,3 +222,11 @@ def test_the_standby_ends_in_time(own_lab: Any) -> None:
     lab.run("n1", "mosrun -N n2 true", USER, check=True)
     lab.wait_for(lambda: idle(lab, "n1"), "the standby")
     lab.wait_for(lambda: not idle(lab, "n1") + idle(lab, "n2") and not [h for h in helpers(lab) if h.guest], "its end")
+
+
+@pytest.mark.thorough
+def test_each_job_is_warned_of_a_link_to_proc(lab: Any) -> None:
+    lab.run("n1", f"ln -s /proc {AT}/link", USER, check=True)
+    for _ in range(2):
+        assert "has searched the processes" in lab.run("n1", f"mosrun -N n2 sh -c 'test -d {AT}/link/1'", USER, check=True).stderr
+        lab.wait_for(lambda: not [h for h in helpers(lab) if h.guest], "its helpers are idle or gone")

@@ -60,6 +60,9 @@ class _Lookups:
                 self.close()
                 self._counters, self._is_seen = counters, is_seen
 
+    def note(self) -> None:
+        self._is_seen = bool(self._counters)  # else the warning has been given
+
     def read(self) -> bool:
         return self._is_seen or any(counter.read() for counter in self._counters)
 
@@ -98,6 +101,12 @@ class CallWarnings:
         for detector, _ in self._detectors:
             if isinstance(detector, _Lookups):
                 detector.add_own(pids)
+
+    def note_search(self) -> None:
+        """Note a search of /proc that no tracepoint has seen."""
+        for detector, _ in self._detectors:
+            if isinstance(detector, _Lookups):
+                detector.note()
 
     def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
         """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""

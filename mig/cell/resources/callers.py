@@ -19,6 +19,7 @@ from mig.homefs.callers import (
     BY_NAME,
     EXECUTES,
     IS_TOO_LONG,
+    LINKS_TO_PROC,
     LOCKED_DIRECTORY,
     MAY_MAP,
     MODIFIES,
@@ -63,10 +64,12 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
     on = False
     try:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            if m.what != READS_PID:
+            if m.what not in (READS_PID, LINKS_TO_PROC):
                 on = await _evaluate(guest, m, tracers)
+            elif not m.size:
+                tracers.note_search()
             elif tracers.probes is not None:
-                await tracers.probes.report({m.size}, from_file=True)
+                await tracers.probes.report({m.size}, from_file=m.what == READS_PID)
     except Exception as e:
         log.exception("the query %r about thread %d failed", m.what, m.tid)
         losses.report(f"one of its file operations could not be inspected ({e}), and may have had another result than at home")

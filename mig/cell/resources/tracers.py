@@ -66,6 +66,10 @@ class Tracers:
         """Note the other processes of a part's job, which have placeholders in its cell."""
         self._calls.add_own(singles(pids))
 
+    def note_search(self) -> None:
+        """Note that the guest has reached /proc through a symbolic link."""
+        self._calls.note_search()
+
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
         return [*self._calls.take(), *map(ioctls.describe_missed_seek, self.stale_offsets.take()), *self.stale_appends.take()]

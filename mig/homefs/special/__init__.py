@@ -5,4 +5,5 @@
 :mod:`.synthetic`: mount points that only the host sees.  :mod:`.code_files`: headers and libraries.
 :mod:`.read_only_names`: a sandbox's read-only name for a file that was passed in for writing.
 :mod:`.programs` and :mod:`.busy_programs`: programs that are executed and written at the same time.
+:mod:`.pid_files` and :mod:`.proc_links`: files and symbolic links that name a process at home.
 """
