@@ -73,7 +73,7 @@ class Agent:
             lambda why: self.exit_report.warn(why, unreliable=False),
         )  # fmt: skip
         self.externals = Externals(
-            pid, self.deputy.close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
+            pid, self._close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
             lambda *what: self.supervisor.on_output_differs(*what), self._on_connection_failed,
             lambda why: self._notify(home.Notice(kind="error", text=why, prints=True)),
         )  # fmt: skip
@@ -317,6 +317,13 @@ class Agent:
                 self.resources.network.on_exit()
                 self.externals.unaware, self.externals.aware = unaware or {}, aware or []
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))
+
+    def _close_descriptors(self, pids_fds: list[list[int]]) -> None:
+        """Close the deputy's copies of these [pid, fd] pairs; its standard error only after the warnings."""
+        stderr = [self.deputy.pid, 2]
+        self.deputy.close_descriptors(others := [pair for pair in pids_fds if list(pair) != stderr])
+        if len(others) < len(pids_fds):
+            self.guest.tasks.spawn(self.exit_report.close_stderr(lambda: self.deputy.close_descriptors([stderr])))
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest

@@ -164,3 +164,14 @@ def test_a_lookup_through_a_symbolic_link_is_reported(lab: Any, target: str, pat
 @pytest.mark.parametrize("target", ["/proc/self/mounts", "/proc/1", "/proc/$(sh -c 'echo $$')", "proc/$$"])
 def test_a_link_that_names_no_process_at_home_is_not(lab: Any, target: str) -> None:
     assert through_link(lab, target, "link").stderr == ""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("then", ["sleep 0.2", "read line"])
+def test_a_guest_that_closes_its_standard_error_is_warned_before_the_end_of_file(lab: Any, then: str) -> None:
+    command = ["mosrun", "-N", "n2", "sh", "-c", f": < /proc/locks; read line; exec 2>&-; {then}; true"]
+    with servant(lab) as s:
+        s.do(f"p = subprocess.Popen({command}, stdin=-1, stdout=-3, stderr=-1, bufsize=0)")
+        lab.wait_for(lambda: lab.events("n1", kind="error", pid=s.ask("p.pid")), "home has the warning")
+        assert s.ask("p.stdin.write(b'\\n') and p.stderr.read()").count(b"has listed the file locks") == 1
+        assert s.ask("p.stdin.close(), p.wait()") == (None, 0)

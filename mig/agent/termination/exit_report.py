@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 
 from mig import job_stderr
 from mig.agent.guest import HomeGuest
@@ -17,6 +17,8 @@ UNRELIABLE = os.EX_IOERR
 _INTERRUPTS = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGKILL}
 _SHOWN_AFTER_S = 2.0
 _MAX_WARNINGS = 100
+_STDERR_LINGER_S = 1.5
+"""How long a closed standard error stays open for warnings. The keeper reports them once a second."""
 
 
 class ExitReport:
@@ -25,7 +27,7 @@ class ExitReport:
     def __init__(self, guest: HomeGuest) -> None:
         self._guest = guest
         self._warnings: list[str] = []
-        self.unreliable = False
+        self.unreliable = self._has_printed = False
         self._interrupted: asyncio.Future[int] | None = None
 
     def warn(self, text: str, *, unreliable: bool) -> None:
@@ -74,5 +76,13 @@ class ExitReport:
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
         """Print the warnings on the job's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
+        self._has_printed = True
         if self._warnings:
             job_stderr.warn(job_root(self._guest.pid), what, self._warnings, into_files=into_files)
+
+    async def close_stderr(self, close: Callable[[], None]) -> None:
+        """Print the warnings so far after a moment, and call ``close``. GNU programs close their standard error just before they exit."""
+        await asyncio.sleep(_STDERR_LINGER_S)
+        if not self._has_printed and job_root(self._guest.pid) == self._guest.pid:  # a part's are printed elsewhere, at its exit
+            self.print_warnings(self._guest.name, into_files=False)
+        close()
