@@ -52,6 +52,8 @@ class DirectoryWatcher:
         self._is_dirty = False
         self.checked_at = 0.0
         """When a request last checked for events (monotonic)."""
+        self.had_only_opens = False
+        """Whether the last batch of events had nothing but opens."""
         self.batches = 0
         """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
@@ -133,12 +135,13 @@ class DirectoryWatcher:
         """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
         out: list[list[bytes]] = [[] for _ in mounts]
         seen = set()
+        self.had_only_opens = all(event.mask == inotify.IN_OPEN for event in events)
         for event in events:
             watch, mask, name = event
-            if not mask & _UNIQUE:
-                if (watch, name) in seen:
+            if not mask & _UNIQUE or mask == inotify.IN_OPEN:
+                if (change := (watch, name, mask & _UNIQUE)) in seen:
                     continue
-                seen.add((watch, name))
+                seen.add(change)
             if (directory := self._watches.get(watch)) is not None and watch >= 0:
                 if mask & inotify.IN_IGNORED:
                     self._ended(watch)
