@@ -39,6 +39,7 @@ async def poll(condition: Callable[[], object], interval: float, event: asyncio.
     The checks are plain timer callbacks, which cost a fraction of resuming a task.
     """
     loop, done, errors = asyncio.get_running_loop(), event or asyncio.Event(), list[Exception]()
+    timer: asyncio.TimerHandle
 
     def schedule() -> asyncio.TimerHandle:
         return loop.call_later(until_beat(loop.time() + _PHASE, interval), check)

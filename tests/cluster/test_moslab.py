@@ -512,7 +512,7 @@ def test_nodes_have_their_own_uptime_and_a_boot_empties_tmp(own_lab: Any) -> Non
 @pytest.mark.thorough
 def test_a_node_loses_power_while_a_thread_waits_for_its_own_root(own_lab: Any) -> None:
     lab = own_lab(nodes=1)
-    pid = lab.spawn("n1", [PYTHON, f"{GUESTS}/stuck_in_fuse.py"], 0)
+    pid = lab.spawn("n1", f"exec {PYTHON} {GUESTS}/stuck_in_fuse.py", 0)
     lab.wait_for(lambda: lab.output("n1", pid) == "stuck\n", "the thread waits")
     lab.kill("n1")
     assert json.loads(lab.moslab("status", "--json", check=True).stdout)["nodes"][0]["state"] == "off"

@@ -15,8 +15,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
+from omdiscd.moves.connections import ConnectionPool
 
 from mig import paths, timeouts, wire
+from mig.messages.nodes import AskInfo
+from mig.model import NodeInfo
 from mig.trust import links, store
 from mig.trust.rejected_peers import Strangers
 from tests.support.kernel.relays import both_builds
@@ -79,6 +82,34 @@ def test_messages_and_ends_pass_in_both_directions(listener: socket.socket) -> N
         with pytest.raises(EOFError):
             await wire.arecv(b)
         b.close()
+
+    run(main)
+
+
+def test_requests_share_a_connection_until_it_is_closed_or_a_reply_is_late(listener: socket.socket) -> None:
+    addr, port = listener.getsockname()
+    node, pool = NodeInfo(id=1, name="n1", addr=addr, port=port, patience=100), ConnectionPool()
+
+    async def accept() -> socket.socket:
+        return (await links.accept((await asyncio.get_running_loop().sock_accept(listener))[0]))[0]
+
+    async def ask(who: str, s: socket.socket | None = None) -> socket.socket:
+        reply = asyncio.ensure_future(pool.request(node, AskInfo(who=who)))
+        s = s or await accept()
+        await wire.asend(s, who=(await wire.arecv(s))["who"])
+        assert await reply == {"who": who}
+        return s
+
+    async def main() -> None:
+        (await ask("reused", await ask("first"))).close()
+        with await ask("after the peer's close") as s:
+            abandoned = asyncio.ensure_future(pool.request(node, AskInfo()))
+            await wire.arecv(s)
+            abandoned.cancel()
+            with pytest.raises(EOFError):
+                await wire.arecv(s)
+        (await ask("after a late reply")).close()
+        pool.close()
 
     run(main)
 
