@@ -102,8 +102,9 @@ def test_a_damaged_page_is_told_and_the_others_are_sent(marked: Marked, marks: b
         with pytest.raises(EOFError):
             while True:
                 for f in stream.frames():
-                    told.setdefault(f.kind, set()).add((f.addr - marked.start) // PAGE)
-        assert told == {Kind.DATA: {2, 10}, Kind.DAMAGED: {1}}
+                    first, pages = (f.addr - marked.start) // PAGE, f.length // PAGE if f.kind is Kind.DATA else f.length
+                    told.setdefault(f.kind, set()).update(range(first, first + pages))
+        assert told == {Kind.DATA: set(range(2, EVERY)), Kind.DAMAGED: {1}}
     finally:
         here.close()
         stream.close()

@@ -33,7 +33,7 @@ class Guest:
         listener = SimpleNamespace(take=lambda *_: None, wait_for=lambda *_: asyncio.Event().wait())
         self.keepers: Any = SimpleNamespace(current=self, listener=listener)
         self.requests: Any = SimpleNamespace(build=lambda *_: {})
-        externals = SimpleNamespace(mark=lambda number: None)
+        externals = SimpleNamespace(mark=lambda number: None, files=dict)
         self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals, clock_offset=(0, 0))
         self.resources.shared_unlinked = lambda: asyncio.sleep(0, [])
 
