@@ -23,7 +23,7 @@ REQUEST = struct.Struct("<QHxxxxxx")
 RAW_LENGTH = struct.Struct("<I")
 """The uncompressed length, which precedes a compressed payload."""
 CHUNK = 32 << 10
-"""Bytes that are pushed at a time, and so may delay a demanded page (0.26 ms at 1 Gbit/s)."""
+"""Bytes that are pushed at a time while the guest faults, and so may delay its next pages (0.26 ms at 1 Gbit/s)."""
 MAX_PAYLOAD = 1 << 20
 """The maximum size of a frame's payload in bytes, both before and after compression."""
 MAX_PAGES = 0xFFFFFFFF

@@ -12,7 +12,7 @@ from dataclasses import replace
 from mig.config import Config
 from mig.economy import manager, usher, words
 from mig.economy.gaps import Gaps
-from mig.economy.judge import Candidate
+from mig.economy.judge import NEW_S, Candidate
 from mig.economy.manager import Ask, Dialogue, Enact
 from mig.economy.policies import Situation, make
 from mig.economy.price import NodeView
@@ -182,7 +182,8 @@ class Balancer:
         start = p.start if p else 0
         step, has_arrived = self.candidates.steps.running.get(c.pid), False
         # Post-copy shortens the pause, but its helpers and page faults would cost a short step more than the move saves.
-        memory = "full" if c.rss < WORTH_PRECOPY and self.candidates.steps.predict(c.pid) is not None else "auto"
+        whole = self.candidates.steps.predict(c.pid)
+        memory = "full" if whole is not None and whole.cpu_s < NEW_S and c.rss < WORTH_PRECOPY else "auto"
         self.candidates.leaving(c.pid)
         try:
             await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True, memory=memory)

@@ -119,4 +119,5 @@ class EventThread:
     def _report(self, error: Exception) -> None:
         log.error("an event about the guest's files was not handled", exc_info=error)
         why = error.strerror if isinstance(error, OSError) else type(error).__name__
-        self._warn(f"home has failed to track another program's use of its files ({why}), so either may have read old contents")
+        what = f"home has failed to track another program's use of its files ({why}), so either may have read old contents"
+        self._warn(f"{what}; check the results of both")
