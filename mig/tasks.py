@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar, overload
 
 log = logging.getLogger(__name__)
@@ -16,6 +18,8 @@ C = TypeVar("C")
 
 POLL_S = 0.2
 """The interval of the frequent checks in agents and keepers. Those with multiples of it share their wakeups."""
+_SCAN_SHARE, _MAX_STRETCH = 0.01, 5
+"""The share of a CPU that one periodic scan may use, and the most intervals that may pass between its runs."""
 _PHASE = random.random()
 """A random offset of up to a second, so that several daemons on one machine, as in the lab, do not wake at once."""
 
@@ -31,6 +35,18 @@ def until_beat(now: float, interval: float) -> float:
 async def beat(interval: float) -> None:
     """Sleep until the next multiple of ``interval``, so that periodic tasks share one wakeup. Wakeups are most of an idle daemon's cost."""
     await asyncio.sleep(until_beat(asyncio.get_running_loop().time() + _PHASE, interval))
+
+
+@contextlib.asynccontextmanager
+async def paced(interval: float) -> AsyncIterator[None]:
+    """Run one round of a periodic scan, then sleep until the next :func:`beat`, or a later one if the round was expensive.
+
+    At a fixed rate, the scans of a slow or crowded machine would saturate the event loop, and its peers would suspect it.
+    """
+    began = time.process_time()
+    yield
+    for _ in range(min(_MAX_STRETCH, 1 + int((time.process_time() - began) / _SCAN_SHARE / interval))):
+        await beat(interval)
 
 
 async def poll(condition: Callable[[], object], interval: float, event: asyncio.Event | None = None) -> None:

@@ -158,6 +158,8 @@ STRANGER.most = PROOF.most / 3
 """How long to wait for gossip to deliver an unknown peer's certificate: two rounds. It is part of PROOF, and delays joining nodes too."""
 ASKED = Silence(2.0)
 """Timeout for another omdiscd to report its state."""
+SUSPICION = Silence(5.0)
+"""How long an order that names a suspect node waits for a sign of life from it."""
 STEERED = Silence(5.0)
 """Timeout for another omdiscd to acknowledge an administrative order."""
 SILENCE = Silence(10.0)

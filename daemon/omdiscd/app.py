@@ -26,7 +26,7 @@ from mig.kernel.cgroup import leave_unit
 from mig.model import GuestState, NodeInfo, ProcessId
 from mig.pool.pool import Changed, Pool
 from mig.pool.timing import Timing
-from mig.tasks import beat, lasting
+from mig.tasks import beat, lasting, paced
 from mig.trust import keys, links, listening, store
 from omdiscd.balance.balancer import Balancer
 from omdiscd.balance.switches import Switches
@@ -207,7 +207,7 @@ class Daemon:
         background = (
             self.balancer.run, self._recover, self.evictor.run, self.stored.run, self.netwatch.run, self.facts.run, self.results.run,
             Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run, self.exporter.run,
-            self.services.run, self.balancer.spread_steps,
+            self.services.run, self.balancer.spread_steps, _keep_sweeping,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in pollers), *map(lasting, background))]
         waiting = asyncio.ensure_future(stop.wait())
@@ -243,11 +243,10 @@ class Daemon:
         ready()
 
     async def _recover(self) -> None:
+        await beat(_RECOVERY_S)  # running agents reconnect first
         while True:
-            await beat(_RECOVERY_S)
-            self.recovery.look()
-            if has_leftovers():
-                await asyncio.to_thread(sweep)
+            async with paced(_RECOVERY_S):
+                self.recovery.look()
 
     async def _report_dead_hosts(self) -> None:
         await asyncio.sleep(2 * self.config.dead_s)  # by then gossip has shown which nodes are alive
@@ -258,8 +257,8 @@ class Daemon:
 
     async def _keep_publishing_peers(self) -> None:
         while True:
-            self._publish_peers()
-            await beat(1)
+            async with paced(1):
+                self._publish_peers()
 
     def _publish_peers(self) -> None:
         """Publish the certificates, addresses and timeout factors learned from gossip to all helpers on this node."""
@@ -314,7 +313,7 @@ class Daemon:
     def _node_changed(self, c: Changed) -> None:
         n = c.node
         outcome = "rebooted" if c.rebooted else c.state
-        with contextlib.suppress(OSError):  # _keep_learning retries every second and logs the error
+        with contextlib.suppress(OSError):  # _keep_publishing_peers retries every second and logs the error
             self._publish_peers()
         self.events.add("node", to=n.name, addr=n.addr, outcome=outcome, reason=f"was {c.before}" if c.before else "new")
         if c.rebooted or c.state in ("alive", "dead", "left"):
@@ -324,6 +323,14 @@ class Daemon:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+async def _keep_sweeping() -> None:
+    await beat(_RECOVERY_S)
+    while True:
+        async with paced(_RECOVERY_S):
+            if has_leftovers():
+                await asyncio.to_thread(sweep)
 
 
 def _identity(config: Config, interfaces: list[str], key: bool) -> tuple[NodeInfo, list[Binding]]:

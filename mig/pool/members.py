@@ -296,7 +296,8 @@ class Members:
                 self._begin(now, node, self.id, out)
             s = self.table.suspects[node]
             self._adopt_suspicion(now, node, s)
-            self._deadline(s, min(s.deadline, now + self.timing.suspect_s))
+            if not s.stalled:  # its kernel answers, so there is no partition; in a pool of two, one stalled daemon looks like that
+                self._deadline(s, min(s.deadline, now + self.timing.suspect_s))
 
     def next_told(self) -> int | None:
         """Return the next node that was reported dead and still needs a probe of our own, or None."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
-from mig.tasks import lasting, poll
+from mig.tasks import lasting, paced, poll
 
 
 def test_a_part_that_fails_begins_anew(caplog: pytest.LogCaptureFixture) -> None:
@@ -41,3 +42,15 @@ def test_a_poll_ends_with_its_condition_its_event_or_its_error() -> None:
             await poll([].pop, 0.001)
 
     asyncio.run(run())
+
+
+def test_an_expensive_scan_skips_beats() -> None:
+    async def pause_after_scan() -> float:
+        async with paced(0.05):
+            end = time.process_time() + 0.01
+            while time.process_time() < end:
+                pass
+            scanned = time.monotonic()
+        return time.monotonic() - scanned
+
+    assert asyncio.run(pause_after_scan()) >= 0.2

@@ -97,7 +97,7 @@ class Discovery:
         """Bind the gossip sockets. Raises ``OSError`` if the port is in use or the address is not local."""
         for s in list(self._sockets):
             try:
-                await s.open()
+                s.open()
             except OSError as e:
                 if s.addr != "::" or e.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
                     raise
@@ -115,10 +115,12 @@ class Discovery:
                 self._timer = None
 
     def _tick(self) -> None:  # several times a second for ever: a callback costs half of what waking a task does
+        self._timer = None
         try:
+            for s in self._sockets:  # a probe must not fail because we are late in reading its reply
+                s.drain()
             self._apply(self.pool.tick(clock(), self._me()))
         except Exception as e:
-            self._timer = None
             if self._ended is not None and not self._ended.done():
                 self._ended.set_exception(e)
             return

@@ -21,6 +21,9 @@ _IP_MULTICAST_ALL = 49
 _IPV6_MULTICAST_ALL = 29
 _BUFFER = 1 << 20
 """Receive buffer size in bytes, large enough that a daemon starved of CPU for a second loses no datagrams."""
+_BATCH = 64
+"""Datagrams read in one pass of the event loop. With only one, replies would queue up in a busy daemon until their probes time out."""
+_MAX_DATAGRAM = 65535
 
 Received = Callable[[bytes, tuple[Any, ...], bool], None]
 
@@ -47,23 +50,29 @@ class GossipSockets:
         self.addr, self.port, self._received = addr, port, received
         self.v6 = ":" in addr
         self._family = socket.AF_INET6 if self.v6 else socket.AF_INET
-        self._transports: list[asyncio.DatagramTransport] = []
+        self._listening: list[socket.socket] = []
         self._sock: socket.socket | None = None
         self._member: socket.socket | None = None
 
-    async def open(self) -> None:
+    def open(self) -> None:
         """Bind, and join the multicast group. Raises ``OSError`` if the port is in use or the address is not local."""
         s = self._new()
         s.bind((self.addr, self.port))
         self._sock = s
-        await self._listen(s, False)
+        self._listen(s)
         if self.group:
-            await self._join(s)
+            self._join(s)
 
     def close(self) -> None:
         """Close both sockets."""
-        for t in self._transports:
-            t.close()
+        while self._listening:
+            with self._listening.pop() as s:
+                asyncio.get_running_loop().remove_reader(s)
+
+    def drain(self) -> None:
+        """Deliver the unicast datagrams that have arrived."""
+        if self._sock in self._listening:
+            self._receive(self._sock)
 
     def send(self, datagram: bytes, to: tuple[str, int]) -> None:
         """Send a datagram to one address. Raises ``OSError``."""
@@ -109,7 +118,7 @@ class GossipSockets:
             s.setsockopt(socket.IPPROTO_IP, _IP_MULTICAST_ALL, 0)
         return s
 
-    async def _join(self, sender: socket.socket) -> None:
+    def _join(self, sender: socket.socket) -> None:
         m = self._new()
         m.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # several nodes on one machine, as in tests
         # A wildcard bind conflicts with the group's unless both set SO_REUSEADDR. Clear it afterwards, so that nobody else can bind the
@@ -130,7 +139,7 @@ class GossipSockets:
             sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 1)
         else:
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
-        await self._listen(m, True)
+        self._listen(m)
 
     def _add(self, m: socket.socket, interface: str) -> None:
         index = socket.if_nametoindex(interface)
@@ -140,17 +149,20 @@ class GossipSockets:
         else:
             m.setsockopt(socket.IPPROTO_IP, _IP_ADD_MEMBERSHIP, struct.pack("@4s4si", group, b"\0" * 4, index))
 
-    async def _listen(self, s: socket.socket, group: bool) -> None:
-        t, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: _Receiver(self._received, group), sock=s)
-        self._transports.append(t)
+    def _listen(self, s: socket.socket) -> None:
+        asyncio.get_running_loop().add_reader(s, self._receive, s)
+        self._listening.append(s)
 
-
-class _Receiver(asyncio.DatagramProtocol):
-    def __init__(self, received: Received, group: bool) -> None:
-        self._received, self._group = received, group
-
-    def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        self._received(data, addr, self._group)
-
-    def error_received(self, exc: Exception) -> None:
-        log.debug("UDP: %s", exc)  # ICMP port unreachable of a peer that is down: its silence tells the same
+    def _receive(self, s: socket.socket) -> None:
+        for _ in range(_BATCH):
+            try:
+                data, source = s.recvfrom(_MAX_DATAGRAM)
+            except BlockingIOError:
+                return
+            except OSError as e:
+                log.debug("UDP: %s", e)  # ICMP port unreachable of a peer that is down: its silence tells the same
+                continue
+            try:
+                self._received(data, source, s is self._member)
+            except Exception:
+                log.exception("a datagram from %s could not be handled", source[0])

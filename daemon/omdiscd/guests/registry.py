@@ -20,7 +20,7 @@ from mig.messages.message import Message, read
 from mig.messages.orders import Node
 from mig.messages.watch import NEWS, Costs, Event, State, Watch
 from mig.model import EventMap, GuestState, NodeInfo
-from mig.tasks import beat
+from mig.tasks import paced
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +115,8 @@ class Guests:
     async def run(self) -> None:
         """Look for new sockets until cancelled."""
         while True:
-            self.look()
-            await beat(SCAN)
+            async with paced(SCAN):
+                self.look()
 
     def look(self) -> None:
         """Connect to every socket that is not connected yet."""

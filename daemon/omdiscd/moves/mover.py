@@ -184,7 +184,7 @@ class Mover:
         """
         if to == "balance":
             return await self._best_for(s)
-        n = self.targets.find(s.home if to == "home" else to)
+        n = await self.targets.resolve(s.home if to == "home" else to)
         if n.name == s.where and not s.stored:
             place = "at home" if s.where == s.home else f"on {n.name}"
             raise BadInput(f"process {s.pid} ({s.comm}) is {place} already; nothing was done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import time
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from omdiscd.moves.connections import ConnectionPool
 
 _UNSEEN = 1.0
 """Seconds by which a node's entry may lag behind its real load: one sampling interval."""
+_POLL_S = 0.1
 _REMEMBERED = 10.0
 """Seconds for which the guests sent to a node are added to its gossiped load."""
 
@@ -59,6 +61,15 @@ class Targets:
                 f"{text!r} means {len(hits)} nodes", reasons=[f"{n.name}: id {n.id}, address {n.addr}" for n in hits], hint="use the id"
             )
         return hits[0]
+
+    async def resolve(self, text: str) -> NodeInfo:
+        """Like :meth:`find`, but wait for a suspect node to be cleared or declared dead. Most suspects are merely busy."""
+        n = self.find(text)
+        deadline = time.monotonic() + timeouts.SUSPICION(n.patience)
+        while n.state == "suspect" and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_S)
+            n = self.find(text)
+        return n
 
     def named(self, name: str) -> NodeInfo | None:
         """Return the node called ``name``, or None."""

@@ -15,7 +15,7 @@ from mig.adaptive.sessions import Session
 from mig.config import Config
 from mig.messages.control import PoolReport
 from mig.model import NodeInfo
-from mig.tasks import beat
+from mig.tasks import paced
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests
 from omdiscd.load.sampler import Sampler
@@ -69,8 +69,8 @@ class Owner:
         hints = asyncio.ensure_future(self.presence.watch_hints(self._hints_matter))
         try:
             while True:
-                await beat(POLL_S)
-                self.look()
+                async with paced(POLL_S):
+                    self.look()
         finally:
             hints.cancel()
             with contextlib.suppress(asyncio.CancelledError):

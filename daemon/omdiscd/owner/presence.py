@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import glob
 import logging
 import math
 import os
@@ -154,13 +156,18 @@ async def _hint(ident: str) -> float:
     return now - (time.monotonic() - int(f["IdleSinceHintMonotonic"]) / 1e6)
 
 
+@functools.cache
+def _consoles() -> list[str]:
+    """Return the virtual consoles, which the kernel creates at boot."""
+    return glob.glob("/dev/tty[1-9]*")
+
+
 def _terminals() -> list[float]:
     """Return the wall time of the last input read from each terminal. The kernel updates it every 8 s."""
     out = []
-    candidates = [*Path("/dev/pts").glob("[0-9]*"), *Path("/dev").glob("tty[1-9]*")]
-    for tty in candidates:
+    for tty in (*glob.glob("/dev/pts/[0-9]*"), *_consoles()):
         with contextlib.suppress(OSError):
-            out.append(tty.stat().st_atime)
+            out.append(os.stat(tty).st_atime)
     return out
 
 

@@ -134,8 +134,8 @@ class Operations:
         if m.timeout is not None and not m.timeout > 0:
             raise BadInput(f"timeout {m.timeout:g} is not a number of seconds")
         check_memory(m.mode, m.limit_bps)
-        s = await self.subject(call, m.pid, parts=True)
-        to = await self.mover.destination(s, m.to)
+        to = await self.mover.destination(await self.subject(call, m.pid, parts=True), m.to)
+        s = await self.subject(call, m.pid, parts=True)  # again, because that may have waited
         if m.own_sockets and s.link is None:
             own_sockets.declare(s.pid)
         if m.dry_run:
@@ -241,7 +241,7 @@ class Operations:
         """Choose the node on which a new job starts; None means this node."""
         me = self.targets.me()
         if flags.node:
-            n = self.targets.find(flags.node)
+            n = await self.targets.resolve(flags.node)
             if reasons := self.targets.against(n):
                 raise CannotMove(f"the job cannot start on {n.name}", reasons=reasons)
             return None if n.id == me.id else n

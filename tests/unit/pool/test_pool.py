@@ -252,6 +252,20 @@ def test_a_stalled_node_is_suspect_and_never_dead() -> None:
     assert [c for c in changes if c[2] == "dead"] == []
 
 
+def test_two_stalling_nodes_do_not_declare_each_other_dead() -> None:
+    """Node 1's own stalls slow its probes down, and it hears from nobody."""
+    w = world(2)
+    w.run(5)
+    changes = []
+    w.watch = lambda viewer, c: changes.append(c.state)
+    w.stall(2, 44)
+    for second in range(12, 32, 4):
+        w.run(second)
+        w.stall(1, 3.5)
+    w.run(60)
+    assert "dead" not in changes and everybody_sees(w, 2, "alive")
+
+
 def test_our_own_sleep_kills_nobody() -> None:
     """A laptop that was suspended: the others have declared it dead, it blames nobody, and all see each other soon after."""
     w = world(6)
