@@ -26,6 +26,7 @@ from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
+from mig.homefs.coherence.negative_entries import NegativeLeases
 from mig.homefs.coherence.prefetch import PrefetchLayer
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.coherence.truncation import TruncationLayer
@@ -110,7 +111,7 @@ class Mount:
         growth = Growth(self.handles, server.sharing, self.send_invalidations)
         self.nodes = NodeTable(
             server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth,
-            server.number_owners, self.send_invalidations,
+            server.number_owners, self.send_invalidations, NegativeLeases(lambda until: self.renames.add(until=until)),
         )  # fmt: skip
         self.fenced = False
         """Whether the mount is fenced: no further request of its host is executed."""
@@ -298,7 +299,10 @@ class Mount:
         :meth:`Invalidator.after`.
         """
         self._changes.catch_up()
-        self.invalidator.after(answer, locked=locked)
+        if (left := self.nodes.negatives.stale_until - time.monotonic()) > 0:
+            threads.start("negatives", partial(self.invalidator.after, answer, locked=locked), after_s=left)
+        else:
+            self.invalidator.after(answer, locked=locked)
 
     def restart_lookup(self, answer: Callable[[], None], *, locked: bool, node: int = 0) -> None:
         """Call ``answer``, which sends ESTALE to restart the host's path walk, once the host has dropped its stale entries.
@@ -323,7 +327,10 @@ class Mount:
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        missing = self._host_cache.stale_names(directory, name) if added or not name else []
+        missing = []
+        if added or not name:
+            missing = self._host_cache.stale_names(directory, name)
+            self.nodes.negatives.break_leases([self.nodes.by_id.get(self.nodes.number(directory) or 0)])
         stale = self.nodes.stale(directory, name, renamed=renamed)
         if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
             self.renames.add(until=until)

@@ -87,6 +87,8 @@ class Node:
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none
+    negative_until: float = 0.0  # monotonic: the end of a directory's lease, see mig.homefs.coherence.negative_entries
+    leased: Version | None = None  # when that lease began
     used: int = 0
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking

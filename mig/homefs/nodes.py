@@ -11,6 +11,7 @@ from mig.homefs.coherence.cached_metadata import CachedMetadata
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
+from mig.homefs.coherence.negative_entries import NegativeLeases
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.node import CacheTimeouts, Node, is_unchanged, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID
@@ -32,9 +33,10 @@ class NodeTable(CachedMetadata):
         growth: Growth,
         owners: NumberOwners,
         notify: Callable[[list[bytes]], None],
+        negatives: NegativeLeases,
     ) -> None:
         """``standing`` returns the cache mode of a file that the guest has open, and ``notify`` sends invalidations."""
-        super().__init__(root_fd, max_open, owners, validity, changes, notify)
+        super().__init__(root_fd, max_open, owners, validity, changes, notify, negatives)
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._cache_mode = standing

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 
 from mig.homefs.guest import Key
 from mig.homefs.node import Node, Version, settled, version
@@ -65,6 +66,8 @@ class ParkedNodes:
         """Return the parked node of the file ``st``, if the host's inode for it is still right with the inode number ``number``."""
         node, was = self._nodes.pop((st.st_dev, st.st_ino), (None, None))
         if node is None or node.number != number or stat.S_IFMT(node.passable[0]) != stat.S_IFMT(st.st_mode):
+            return None
+        if node.negative_until > time.monotonic():  # nothing has watched its negative dentries
             return None
         return node if was in (None, version(st)) else None
 

@@ -47,6 +47,8 @@ union body {
 	uint64_t handle;
 	struct fuse_open_in open;
 	struct fuse_write_in write;
+	struct fuse_read_in read;
+	struct fuse_getattr_in get;
 	struct fuse_lk_in lock;
 	struct fuse_setattr_in attr;
 };
@@ -194,6 +196,7 @@ static int defer_write(struct conn *c, const struct fuse_in_header *in, const st
 	}
 	written = promised += w->size;
 	new_file_written(in->nodeid, w->offset + w->size);
+	own_writes_written(in->nodeid, w);
 	return 1;
 }
 
@@ -221,6 +224,7 @@ static int defer_attributes(struct conn *c, const struct fuse_in_header *in, con
 		return 0;
 	fuse_add_flag(append(c, message, in->len), IS_ANSWERED);
 	written = promised += PARTIAL_BLOCKS; /* an ACL may need a block */
+	own_writes_forget();
 	return 1;
 }
 
@@ -233,6 +237,8 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		d = find(in->nodeid, b->handle);
 		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
 	case FUSE_GETATTR:
+		if (in->uid && b->get.getattr_flags & FUSE_GETATTR_FH && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
+			return 1;
 		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
 		return defer_attributes(c, in, &b->attr, message);
@@ -284,6 +290,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 			      fuse_only_reads(in->opcode, b->open.flags)};
 	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
+	own_writes_request(in, b, !is_busy(NULL));
 	requests = r;
 	if (in->uid && wants_delegation(r, b))
 		fuse_add_flag(message, WANTS_DELEGATION);
@@ -360,7 +367,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	epoch += !!(out.unique & DROP_ALL);
 	out.unique &= ~(DELEGATED | HAS_ATTRIBUTES);
 	memcpy(message, &out, sizeof out);
-	uint64_t unique = out.unique & ~(CACHEABLE | DROP_ALL);
+	uint64_t unique = out.unique & ~(CACHEABLE | DROP_ALL | LEASED);
 	if (unique & SYNC_NUMBER) {
 		confirm(unique & ~SYNC_NUMBER);
 		return 0;
@@ -373,6 +380,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		confirm(r->confirms);
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
+		own_writes_reply(unique, message + sizeof out, n - sizeof out);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
 		if (!locks_reply(unique, is_delegated) && is_delegated)
 			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);

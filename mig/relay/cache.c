@@ -1,8 +1,8 @@
 /* cache: the host's relay repeats replies that home has marked as cacheable (mig/homefs/coherence/host_cache.py).
  *
  * It caches that a name is missing, that an access is permitted, and that a code file may be opened for reading. It also answers the READs
- * of a small file whose contents came with its OPEN, and the READDIR after a directory's last name. The kernel's negative dentries would be
- * faster, but invalidating one takes the directory's lock, so a reply in that directory could not wait for it.
+ * of a small file whose contents came with its OPEN, and the READDIR after a directory's last name. A missing name becomes a negative
+ * dentry only if home has leased its directory (mig/homefs/coherence/negative_entries.py).
  *
  * A directory's listing (mig/homefs/coherence/listings.py) shows that all other names are missing. It outlasts the guest's own changes: a
  * name is added when the request that makes it is sent, and removed when its UNLINK or RMDIR has succeeded.
@@ -11,7 +11,7 @@
  * for each request that may change the node. A reply is valid while the generation is what it was when its request was sent.
  *
  * An open that is answered here gets a local file handle, of which home knows nothing. Home opens the file (PIN) before any other request
- * for the node, after PIN_MS, and when root opens a directory, as the keeper does before each dump.
+ * for the node, when the node is invalidated, after a delay, and when root opens a directory, as the keeper does before each dump.
  */
 #include "relay.h"
 #include "fuse.h"
@@ -25,11 +25,13 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
-enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16 }; /* in the last two bytes of a request's header */
+enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096, FMODE_EXEC = 0x20 };
+enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 #define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
-enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, PIN_MS = 50, NAME_MAX_BYTES = 256 };
+enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
+enum { PIN_PROGRAM_MS = 50, PIN_MS = 1000 }; /* most processes of a build have closed their libraries by then */
+enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only when the caller runs again */
 
 struct shared {
 	uint64_t mount; /* identifies the cache for the mount's other connections */
@@ -45,14 +47,15 @@ struct entry {
 	uint32_t generation, total, open_flags;
 	long sent_at;
 	int is_cacheable;         /* only then it has a body */
-	int error;
+	int error, is_leased;
 	unsigned char body[];
 };
 
 struct local_open {
 	struct fuse_in_header in;
 	uint64_t handle;
-	long opened_at;
+	long pin_at;
+	uint32_t generation;
 	int pinned;
 };
 
@@ -153,6 +156,7 @@ static struct listing *begin_listing(struct cache *k, const struct entry *e, uin
 	struct listing *l = &k->listings[node % LISTINGS];
 	listing_clear(l);
 	*l = (struct listing){node, ++k->serials, e->in.uid, e->in.gid, cache_invalidations(k, node) + k->drops, .sent_at = e->sent_at};
+	l->is_leased = e->is_leased;
 	return l;
 }
 
@@ -221,9 +225,12 @@ static void keep_end(struct cache *k, const struct entry *e, const unsigned char
 
 static const struct entry *find(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
 {
-	static const struct entry unlisted = {.error = ENOENT};
-	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in))
+	static struct entry unlisted = {.error = ENOENT};
+	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in)) {
+		const struct listing *l = listing_of(k, in->nodeid);
+		unlisted.sent_at = l->sent_at, unlisted.is_leased = l->is_leased;
 		return &unlisted;
+	}
 	const struct entry *e = *slot(k, in, body);
 	if (!e || !fuse_is_same(&e->in, e->body, in, body) || e->generation != cache_generation(k, in->nodeid))
 		return NULL;
@@ -242,12 +249,18 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	const struct entry *e = find(k, in, body);
 	if (!e)
 		return 0;
+	long left = e->is_leased ? e->sent_at + NEGATIVE_MS - now_ms() : 0;
+	struct fuse_entry_out negative = {.entry_valid = left / 1000, .entry_valid_nsec = left % 1000 * 1000000};
+	if (left > 0)
+		return fuse_reply(c->plain, in->unique, 0, &negative, sizeof negative);
 	if (in->opcode != FUSE_OPEN)
 		return fuse_reply(c->plain, in->unique, e->error, NULL, 0);
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
-	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms(), 0};
+	uint32_t flags;
+	memcpy(&flags, body, sizeof flags);
+	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + (flags & FMODE_EXEC ? PIN_PROGRAM_MS : PIN_MS), e->generation, 0};
 	return 1;
 }
 
@@ -355,12 +368,12 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */
 		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body, size) : first, unlinks ? unlinks->serial : 0,
-				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0};
+				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0, 0};
 		memcpy(e->body, body, cacheable ? size : 0);
 		k->waiting = e;
 	}
 	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
-	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING : 0));
+	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING | WANTS_LEASE : 0));
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
 		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
@@ -376,7 +389,7 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 		return n;
 	memcpy(&out, message, sizeof out);
 	uint64_t marks = out.unique;
-	out.unique &= ~(CACHEABLE | DROP_ALL);
+	out.unique &= ~(CACHEABLE | DROP_ALL | LEASED);
 	memcpy(message, &out, sizeof out);
 	k->drops += !!(marks & DROP_ALL);
 	struct entry **at = &k->waiting, *e;
@@ -385,6 +398,7 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	if (!e)
 		return n;
 	*at = e->next;
+	e->is_leased = marks & LEASED && e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT;
 	accept_listing(k, e, out.error, !!(marks & CACHEABLE), message + sizeof out, n - sizeof out);
 	if (out.error) { /* the kernel refuses an error with a body */
 		n = out.len = sizeof out;
@@ -413,15 +427,21 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	return n;
 }
 
+/* Return when home must open the file. An invalidation shows that a program there uses it, which only an open file can track. */
+static long pin_due(const struct cache *k, const struct local_open *o)
+{
+	return o->generation == cache_generation(k, o->in.nodeid) ? o->pin_at : 0;
+}
+
 int cache_timeout(struct conn *c)
 {
 	long first = -1;
 	for (int i = 0; c->cache && i < c->cache->opens; i++)
-		if (!c->cache->open[i].pinned && (first < 0 || c->cache->open[i].opened_at < first))
-			first = c->cache->open[i].opened_at;
+		if (!c->cache->open[i].pinned && (first < 0 || pin_due(c->cache, &c->cache->open[i]) < first))
+			first = pin_due(c->cache, &c->cache->open[i]);
 	if (first < 0)
 		return -1;
-	long left = first + PIN_MS - now_ms();
+	long left = first - now_ms();
 	return left > 0 ? left : 0;
 }
 
@@ -429,7 +449,7 @@ size_t cache_overdue(struct conn *c, unsigned char *message)
 {
 	size_t n = 0;
 	for (int i = 0; c->cache && i < c->cache->opens; i++)
-		if (!c->cache->open[i].pinned && now_ms() - c->cache->open[i].opened_at >= PIN_MS)
+		if (!c->cache->open[i].pinned && now_ms() >= pin_due(c->cache, &c->cache->open[i]))
 			n = pin(&c->cache->open[i], message, n);
 	return n;
 }

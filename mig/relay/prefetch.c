@@ -271,7 +271,7 @@ size_t prefetch_reply(struct conn *c, unsigned char *message, size_t n)
 {
 	struct fuse_out_header out;
 	memcpy(&out, message, sizeof out);
-	uint64_t number = out.unique & (PREFETCHABLE - 1);
+	uint64_t number = out.unique & (LEASED - 1);
 	int is_own = !!(out.unique & PREFETCH_NUMBER);
 	if (is_own && slots[number % SLOTS].state == SENT) {
 		struct slot *slot = &slots[number % SLOTS];

@@ -12,6 +12,7 @@
 
 enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TEXT = 127, HEADER = 1 + DIGEST + TEXT };
 #define CACHEABLE (1ULL << 63) /* marks in the unique number of a FUSE reply (mig/homefs/protocol.py) */
+#define LEASED (1ULL << 56)    /* likewise: the kernel may cache the missing names */
 #define DROP_ALL (1ULL << 62)
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */
@@ -170,6 +171,7 @@ struct listing {
 	uint32_t uid, gid, generation, count, room;
 	long sent_at;
 	uint64_t *keys;        /* sorted */
+	int is_leased;
 };
 uint64_t listing_key(const unsigned char *name, size_t room); /* 0: the name is not ASCII, or has no end within room */
 int listing_lacks(const struct listing *l, uint64_t key);
@@ -177,6 +179,14 @@ void listing_add(struct listing *l, uint64_t key);            /* clears the list
 void listing_add_all(struct listing *l, const unsigned char *names, size_t size); /* each ends with a zero byte */
 void listing_remove(struct listing *l, uint64_t key);
 void listing_clear(struct listing *l);
+
+/* own_writes.c */
+struct fuse_write_in;
+void own_writes_request(const struct fuse_in_header *in, const void *body, int is_alone); /* it goes to home; is_alone: no other waits */
+void own_writes_reply(uint64_t unique, const unsigned char *body, size_t size);
+void own_writes_written(uint64_t node, const struct fuse_write_in *w); /* the relay has answered this write */
+int own_writes_answer(int device, const struct fuse_in_header *in);    /* 0: home must answer this GETATTR of a delegated handle */
+void own_writes_forget(void);
 
 /* new_files.c */
 struct fuse_setattr_in;

@@ -218,6 +218,8 @@ static int downwards(struct conn *c)
 		if (n != TLS_CLOSED)
 			c->broken = 1;
 	}
+	if (moved && !behind_has(c))
+		own_writes_forget();
 	if (c->offload)
 		moved |= offload_advance(c);
 	if (c->fuse && !c->plain_gone)

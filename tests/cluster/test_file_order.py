@@ -29,3 +29,28 @@ def test_all_agree_with_the_model(lab: Any, seed: int, turns: int) -> None:
     lab.wait_for(lambda: not lab.alive("n1", first), "the end")
     assert (lab.output("n1", first).splitlines()[1:], hosts) == (["statuses 0 0"], ["n2", "n3"])
     lab.run("n1", ["rm", "-r", top], check=True)
+
+
+_TRUNCATES = """
+import os, subprocess, sys
+WRITER = '''
+import os, sys
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+for _ in range(200):
+    for at in range(3): os.pwrite(fd, b"x", at); os.pread(fd, 9, 0)
+    os.write(1, b"w"); os.read(0, 1); os.write(1, b"%d" % len(os.pread(fd, 9, 0)))
+'''
+name, sizes = f"/var/tmp/truncated-{os.getpid()}", set()
+with subprocess.Popen(["mosrun", "-N", "n2", "python3", "-c", WRITER, name], 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as guest:
+    while guest.stdout.read(1):
+        os.truncate(name, 1)
+        guest.stdin.write(b"t")
+        sizes.add(int(guest.stdout.read(1)))
+os.unlink(name)
+print(sizes, guest.returncode)
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_that_reads_its_own_writes_sees_a_truncation_by_name(lab: Any) -> None:
+    assert lab.run("n1", ["python3", "-c", _TRUNCATES], 1000, check=True).stdout == "{1} 0\n"

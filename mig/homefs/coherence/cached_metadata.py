@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import stale_file
+from mig.homefs.coherence.negative_entries import NegativeLeases, may_have_changed
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.node import CTIME, MODSIZE, SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
@@ -31,10 +32,10 @@ class CachedMetadata(NodeIndex):
 
     def __init__(
         self, root_fd: int, max_open: int, owners: NumberOwners, validity: CacheTimeouts, changes: DirectoryWatcher,
-        notify: Callable[[list[bytes]], None],
+        notify: Callable[[list[bytes]], None], negatives: NegativeLeases,
     ) -> None:  # fmt: skip
         super().__init__(root_fd, max_open, owners)
-        self._validity, self._changes, self._notify = validity, changes, notify
+        self._validity, self._changes, self._notify, self.negatives = validity, changes, notify, negatives
         self._entries = CachedEntries()
         self._stale = StaleEntries()
         self._dentries: dict[Name, int] = {}
@@ -232,6 +233,7 @@ class CachedMetadata(NodeIndex):
 
     def _misname(self, names: list[Name], numbers: set[int], now: float) -> list[bytes]:
         self._stale.add(names, numbers, now + self._longest_entry_s + ARRIVED_S)
+        self.negatives.break_leases(map(self.by_id.get, numbers))
         out = []
         for number in numbers:
             if (node := self.by_id.get(number)) is not None:
@@ -253,6 +255,7 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             granted = [(self.by_id[parent].key, name) for parent, name in self._entries.names() if parent in self.by_id]
             nodes = [n.id for n in self.by_id.values() if n.attrs_until > 0]
+            self.negatives.break_leases(n for n in self.by_id.values() if n.negative_until and may_have_changed(n, self._stat(n)))
         return [m for directory, name in granted for m in self.stale(directory, name, renamed=True)] + [
             stale_file(node, attributes_only=True) for node in nodes
         ]

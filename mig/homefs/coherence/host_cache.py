@@ -199,8 +199,11 @@ class HostCacheLayer:
         try:
             return inner(r)
         except (FileNotFoundError, PermissionError) as e:
-            if r.cache & p.WOULD_CACHE and self._policy.names and self._track_missing(r.node, p.name_at(r.body), e.errno):
-                r.unique |= p.CACHEABLE
+            if r.cache & p.WOULD_CACHE and self._policy.names:
+                nodes, may_lease = self._o.nodes, r.cache & p.WANTS_LEASE and self._policy.opens and not self._policy.sees_misses
+                is_leased = may_lease and nodes.negatives.grant(nodes.get(r.node), nodes.known_path(r.node))
+                if self._track_missing(r.node, p.name_at(r.body), e.errno):
+                    r.unique |= p.CACHEABLE | p.LEASED * bool(is_leased)
             raise
 
     def _track_missing(self, number: int, name: bytes, error: int | None) -> bool:

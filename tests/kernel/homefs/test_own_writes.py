@@ -1,0 +1,52 @@
+"""A guest that reads what it has just written keeps its pages, and still sees the truth."""
+
+import pytest
+
+from mig.homefs import protocol as p
+from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+_EXERCISE = """
+import random
+rng, model, fd = random.Random(1), bytearray(), os.open("it", os.O_RDWR | os.O_CREAT)
+other, appender = os.open("it", os.O_RDWR), os.open("it", os.O_WRONLY | os.O_APPEND)
+for step in range(4000):
+    what, at, data = rng.randrange(100), rng.randrange(len(model) + 5000), rng.randbytes(rng.choice((1, 70, 4096, 9000)))
+    if what < 40:
+        os.pwrite(rng.choice((fd, other)), data, at)
+        model = model.ljust(at, bytes(1))
+        model[at : at + len(data)] = data
+    elif what < 85: assert os.pread(rng.choice((fd, other)), len(data), at) == model[at : at + len(data)], step
+    elif what < 94: assert os.lseek(fd, 0, os.SEEK_END) == len(model), step
+    elif what < 96: model += data[: os.write(appender, data)]
+    elif what < 98: assert os.fstat(fd).st_size == len(model), step
+    else:
+        os.ftruncate(fd, at // 2)
+        model = model[: at // 2].ljust(at // 2, bytes(1))
+"""
+_PATCHES = "for n in range(20): os.pwrite(fd, b'x', n); assert os.pread(fd, n + 1, 0) == b'x' * (n + 1)"
+
+
+@pytest.fixture
+def guest(relay_build, tmp_path):
+    with RelayedGuest.served(tmp_path, writes_behind=True) as g:
+        yield g
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_random_reads_and_writes_agree_with_a_model(guest):
+    guest.do(_EXERCISE)
+    assert guest.ask("model.hex()") == (guest.here / "it").read_bytes().hex()
+
+
+def test_reads_between_writes_need_no_request_and_stat_is_homes(guest):
+    def round_trips():
+        guest.home.requests()
+        guest.do(f"{_PATCHES}\nmtime = os.fstat(fd).st_mtime_ns")
+        return (counts := guest.home.requests())[p.GETATTR] + counts[p.READ]
+
+    guest.do("fd = os.open('it', os.O_RDWR | os.O_CREAT)")
+    until(lambda: round_trips() < 10)
+    assert guest.ask("mtime") == (guest.here / "it").stat().st_mtime_ns
