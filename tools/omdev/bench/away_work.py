@@ -198,7 +198,7 @@ def _check_started_away() -> None:
 
 
 def measure_farm(size: Size, hosts: list[str]) -> Times:
-    """Time one build of independent C++ files on this node alone, and in each way of spreading it over this node and ``hosts``."""
+    """Time a build of independent C++ files on this node alone and spread over it and ``hosts`` in each way, in interleaved rounds."""
     names = [f"f{i}" for i in range(size.sources)]
     for name in names:
         Path(f"{name}.cc").write_text(_CXX)
@@ -212,11 +212,11 @@ def measure_farm(size: Size, hosts: list[str]) -> Times:
         PARALLEL: ["parallel", *logins, "g++ -O2 -c -o {}.o {}.cc", ":::", *names],
     }
     _time(["make", "-s", "f0.o"])  # reads the compiler and the headers into the page cache
-    found: dict[str, list[float]] = {}
-    for way, argv in commands.items():
+    found: dict[str, list[float]] = {way: [] for way in commands}
+    for way, argv in [*commands.items()] * size.rounds:
         for built in Path().glob("*.o"):
             built.unlink()
-        found[way] = [_time(argv)]
+        found[way].append(_time(argv))
         if len({Path(f"{name}.o").stat().st_size for name in names}) > 2:  # the size depends only on the length of the name
             sys.exit(f"{way}: the object files differ in size")
     return {f"{size.sources} compiles": found}
