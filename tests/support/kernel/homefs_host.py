@@ -39,10 +39,12 @@ def fails(call, *args, **kw):
 os.chdir(D)
 """
 HOME = """
-import os, resource, sys
+import contextlib, glob, os, resource, sys
 from mig.kernel import libc
 libc.unshare(libc.CLONE_NEWNS)
 libc.mount("none", "/", None, libc.MS_REC | libc.MS_PRIVATE)
+for other in glob.glob("/run/moslab/*") + glob.glob("/run/netns/*"):  # its end would be an unmount here, which empties the hosts' caches
+    with contextlib.suppress(OSError): libc.umount2(other, libc.MNT_DETACH)
 libc.mount("tmpfs", sys.argv[1] + "/small", "tmpfs", 0, "size=1m")
 if nofile := int(sys.argv[2]):
     resource.setrlimit(resource.RLIMIT_NOFILE, (nofile, nofile))
