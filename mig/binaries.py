@@ -25,8 +25,8 @@ SOURCES = {
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "attributes", "barrier", "behind", "busy_poll", "cache", "certificate", "confine", "fuse")),
-        *(f"relay/{f}.c" for f in ("listing", "new_files", "offload", "output_order", "own_writes", "pipe_thread", "prefetch", "reconnect")),
-        *(f"relay/{f}.c" for f in ("record_locks", "resume", "stream", "transfer", "tunnel", "watchdog")),
+        *(f"relay/{f}.c" for f in ("listing", "new_files", "offload", "output_order", "own_writes", "pipe_thread", "prefetch")),
+        *(f"relay/{f}.c" for f in ("reconnect", "record_locks", "resume", "stream", "transfer", "tunnel", "watchdog")),
         *("relay/relay.h", "relay/behind.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "trust/tls.h"),
     ),
 }

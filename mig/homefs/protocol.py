@@ -129,7 +129,7 @@ GENERATIONS = 1 << 14
 MISSING_S = 3.0
 """Seconds for which the relay repeats that a name is missing, or that an access is permitted."""
 WANTS_LISTING = 16  # in the padding of IN_HEADER; ENOENT may then have a body: a zero byte, and each name with one
-WANTS_LEASE, LEASED = 256, 1 << 56  # of a LOOKUP and its ENOENT: mig.homefs.coherence.negative_entries
+WANTS_LEASE, LEASED = 256, 1 << 56  # of a missing name (mig.homefs.coherence.negative_entries), or an open that may be pinned late
 MAX_LISTED = 8192
 """The most names in the listing of a directory."""
 

@@ -25,12 +25,12 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096, FMODE_EXEC = 0x20 };
+enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
 enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 #define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
-enum { PIN_PROGRAM_MS = 50, PIN_MS = 1000 }; /* most processes of a build have closed their libraries by then */
+enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */
 enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only when the caller runs again */
 
 struct shared {
@@ -249,7 +249,7 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	const struct entry *e = find(k, in, body);
 	if (!e)
 		return 0;
-	long left = e->is_leased ? e->sent_at + NEGATIVE_MS - now_ms() : 0;
+	long left = e->is_leased && e->error == ENOENT ? e->sent_at + NEGATIVE_MS - now_ms() : 0;
 	struct fuse_entry_out negative = {.entry_valid = left / 1000, .entry_valid_nsec = left % 1000 * 1000000};
 	if (left > 0)
 		return fuse_reply(c->plain, in->unique, 0, &negative, sizeof negative);
@@ -258,9 +258,7 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
-	uint32_t flags;
-	memcpy(&flags, body, sizeof flags);
-	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + (flags & FMODE_EXEC ? PIN_PROGRAM_MS : PIN_MS), e->generation, 0};
+	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + (e->is_leased ? PIN_LEASED_MS : PIN_MS), e->generation, 0};
 	return 1;
 }
 
@@ -373,7 +371,7 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 		k->waiting = e;
 	}
 	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
-	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING | WANTS_LEASE : 0));
+	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE | WANTS_LEASE : 0) | (lists ? WANTS_LISTING : 0));
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
 		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
@@ -398,7 +396,7 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	if (!e)
 		return n;
 	*at = e->next;
-	e->is_leased = marks & LEASED && e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT;
+	e->is_leased = !!(marks & LEASED);
 	accept_listing(k, e, out.error, !!(marks & CACHEABLE), message + sizeof out, n - sizeof out);
 	if (out.error) { /* the kernel refuses an error with a body */
 		n = out.len = sizeof out;

@@ -12,7 +12,7 @@
 
 enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TEXT = 127, HEADER = 1 + DIGEST + TEXT };
 #define CACHEABLE (1ULL << 63) /* marks in the unique number of a FUSE reply (mig/homefs/protocol.py) */
-#define LEASED (1ULL << 56)    /* likewise: the kernel may cache the missing names */
+#define LEASED (1ULL << 56)    /* likewise: the kernel may cache the missing names, or an open may stay local for longer */
 #define DROP_ALL (1ULL << 62)
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */

@@ -54,3 +54,20 @@ print(sizes, guest.returncode)
 @pytest.mark.thorough
 def test_a_guest_that_reads_its_own_writes_sees_a_truncation_by_name(lab: Any) -> None:
     assert lab.run("n1", ["python3", "-c", _TRUNCATES], 1000, check=True).stdout == "{1} 0\n"
+
+
+_INSTALLS = """
+d=/usr/local/quiet-$$; mkdir -m 755 $d /var/tmp/gone-$$; touch -d 2020-01-01 $d
+job() { setpriv --reuid 1000 --regid 1000 --clear-groups mosrun -N n2 sh -c "$1" </dev/null | cat; }
+look="ls /var/tmp/gone-$$ 2>/dev/null; for i in 1 2 3 4; do test -e $d/new; done; echo \\$?"
+job "$look"; sleep 0.5
+[ $1 = lingering ] || { rmdir /var/tmp/gone-$$; mkdir /var/tmp/gone-$$; }
+touch $d/new; job "$look"
+rm -r $d /var/tmp/gone-$$
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("directory", ["lingering", "parked"])
+def test_the_next_job_finds_what_root_has_installed(lab: Any, directory: str) -> None:
+    assert lab.run("n1", ["sh", "-c", _INSTALLS, "sh", directory], check=True).stdout == "1\n0\n"

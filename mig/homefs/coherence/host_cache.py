@@ -281,8 +281,13 @@ class HostCacheLayer:
         if wanted & p.FMODE_EXEC and self._sharing.is_watched((f := self._o.handles.file(handle)).key) and is_binary(f.fd):
             return reply  # home can deny writes to a program only while it has it open
         if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE:
-            r.unique |= p.CACHEABLE * self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened)
+            r.unique |= self._marks_of_open(r, wanted) * self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened)
         return reply
+
+    def _marks_of_open(self, r: Request, flags: int) -> int:
+        """Return the marks of an open that the host may repeat.  Root's libraries are replaced, not rewritten, and can be pinned late."""
+        is_systems = not flags & p.FMODE_EXEC and self._o.nodes.get(r.node).sent_ownership[1] == 0
+        return p.CACHEABLE | p.LEASED * bool(is_systems and r.cache & p.WANTS_LEASE)
 
     @property
     def opens_ahead(self) -> bool:
@@ -302,7 +307,7 @@ class HostCacheLayer:
                 return None
         finally:
             self._sharing.close(fd, duplicated=False)
-        r.unique |= p.CACHEABLE
+        r.unique |= self._marks_of_open(r, flags)
         return p.OPEN_OUT.pack(0, _REPEATABLE, 0)
 
     def _contents(self, f: OpenFile) -> bytes:

@@ -169,6 +169,16 @@ def test_a_file_that_stays_open_is_opened_at_home(guest: Guest) -> None:
     until(lambda: not _open_at_home(guest, "it.h"))
 
 
+def test_a_system_header_that_is_open_shows_the_stores_of_a_writer_at_home(guest: Guest) -> None:
+    (it := guest.here / "it.h").write_text("old")
+    guest.cache("it.h", p.OPEN)
+    fd = guest.ask("os.open('it.h', os.O_RDONLY)")
+    with it.open("r+") as f, mmap.mmap(f.fileno(), 3) as m:
+        for text in ("one", "two", "six"):
+            m[:] = text.encode()
+            assert guest.ask(f"os.pread({fd}, 3, 0).decode()") == text
+
+
 @pytest.mark.parametrize("lock", ["flock", "lockf"])
 def test_a_lock_on_a_cached_open_excludes_home(guest: Guest, lock: str) -> None:
     probe = f"""
