@@ -18,6 +18,7 @@ from omtools.moslab import power
 
 from tests.cluster.conftest import LabUnderTest, lab, own_lab, shared_lab
 from tests.guests.build import Guests, build
+from tests.support.faults.helpers import end_standby
 from tests.support.lab.helpers import node_of
 from tests.support.waiting import PATIENCE, until
 
@@ -184,8 +185,13 @@ def _names(directory: Path) -> list[str]:
 
 def nothing_left(lab: LabUnderTest) -> None:
     """Wait until all of it has gone."""
+
+    def is_clean() -> bool:
+        end_standby(lab)
+        return not left(lab)
+
     try:
-        until(lambda: not left(lab))
+        until(is_clean)
     except AssertionError:
         pytest.fail("left behind:\n" + "\n".join(left(lab)))
 

@@ -7,6 +7,8 @@ import os
 import random
 import re
 import signal
+import socket
+import struct
 from collections.abc import Callable, Container
 from pathlib import Path
 from typing import NamedTuple
@@ -14,7 +16,7 @@ from typing import NamedTuple
 from omtools.moslab import power
 
 from mig import process_names, standby
-from mig.kernel import procfs
+from mig.kernel import libc, procfs
 from tests.cluster.conftest import LabUnderTest
 
 FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-relay", "criu"}
@@ -49,6 +51,22 @@ def idle(lab: LabUnderTest, node: str) -> list[int]:
     """The agents and keepers of a node that stand by, as the machine sees them."""
     pids = _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path))
     return [pid for pid in pids if _name(pid) == standby.NAME and _kind(pid) != "mig.agent.fileserver"]
+
+
+def end_standby(lab: LabUnderTest) -> None:
+    """Let the idle helpers read EOF from omdiscd now, as they would after ``standby_s``. They must still clean up and exit by themselves.
+
+    One that has just been given a guest serves it first.
+    """
+    for pid in (pid for node in lab.lab.nodes for pid in idle(lab, node.name)):
+        with contextlib.suppress(OSError):  # it exits
+            for link in Path(f"/proc/{pid}/fd").iterdir():
+                if not os.readlink(link).startswith("socket:"):
+                    continue
+                with socket.socket(fileno=libc.pidfd_getfd(pid, int(link.name))) as sock:
+                    peer, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+                    if sock.type == socket.SOCK_SEQPACKET and _name(peer) == "omdiscd":
+                        sock.shutdown(socket.SHUT_RD)
 
 
 def _name(pid: int | None) -> str:
