@@ -1,4 +1,4 @@
-"""Labs for tests: ``lab``, three nodes that all tests of a run share and that each test finds whole; ``own_lab`` for one of your own."""
+"""Labs for tests: ``lab``, three nodes that the tests of a tier share and that each test finds whole; ``own_lab`` for one of your own."""
 
 from __future__ import annotations
 
@@ -355,19 +355,27 @@ def make_name() -> str:
     return f"t{os.getpid()}-{next(_numbers)}"
 
 
-@pytest.fixture(scope="session")
-def shared_lab() -> Iterator[LabUnderTest]:
-    """The lab behind :func:`lab`; tests use that."""
-    name = make_name()
-    made = None
-    try:
-        made = LabUnderTest(name)
-        yield made
-    finally:
-        if made is not None:
-            made.down()
-        else:
+_SHARED = pytest.StashKey[LabUnderTest]()
+
+
+@pytest.fixture(scope="module")
+def shared_lab(request: pytest.FixtureRequest) -> LabUnderTest:
+    """The lab behind :func:`lab`; tests use that. It lasts until the run leaves the tier's directory, for which pytest has no scope."""
+    tier = request.node.parent
+    if _SHARED not in tier.stash:
+        name = make_name()
+        try:
+            made = tier.stash[_SHARED] = LabUnderTest(name)
+        except BaseException:
             subprocess.run([MOSLAB, "--lab", name, "down"], check=True)
+            raise
+
+        def remove() -> None:
+            del tier.stash[_SHARED]
+            made.down()
+
+        tier.addfinalizer(remove)
+    return tier.stash[_SHARED]
 
 
 LIVELY = {"test_adaptive_pool", "test_economy", "test_economy_mix", "test_moslab", "test_mosrun"}
