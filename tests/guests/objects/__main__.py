@@ -41,11 +41,17 @@ def end() -> None:
     """With all that it has started."""
     below = [os.getpid()]
     for pid in below:  # grows while we walk it
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with open(f"/proc/{pid}/task/{thread}/children") as f:
-                below += map(int, f.read().split())
+        try:
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                with open(f"/proc/{pid}/task/{thread}/children") as f:
+                    below += map(int, f.read().split())
+        except (FileNotFoundError, ProcessLookupError):
+            continue  # it has just exited
     for pid in below[1:]:
-        os.kill(pid, signal.SIGKILL)
+        try:
+            os.kill(pid, signal.SIGKILL)
+        except ProcessLookupError:
+            continue  # its parent's death has ended it, or let init reap it
     os._exit(0)
 
 
