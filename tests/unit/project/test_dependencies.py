@@ -7,6 +7,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+from tests.support.imports import imports_of
+
 ROOT = Path(__file__).parents[3]
 CALLED = {"google": "protobuf", "nacl": "pynacl", "prometheus_client": "prometheus-client", "zmq": "pyzmq"}
 """Packages whose modules have another name."""
@@ -16,7 +18,7 @@ OWN = {"mig", "omdiscd", "omtools"}
 def imported() -> set[str]:
     found = set()
     for file in [f for d in ("mig", "daemon", "tools/omtools") for f in (ROOT / d).rglob("*.py")]:
-        for node in ast.walk(ast.parse(file.read_text())):
+        for node in imports_of(file):
             names = [a.name for a in node.names] if isinstance(node, ast.Import) else []
             if isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 names = [node.module]

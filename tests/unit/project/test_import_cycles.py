@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.imports import imports_of
+
 ROOT = Path(__file__).parents[3]
 SOURCES = {"mig": ROOT, "omdiscd": ROOT / "daemon", "omtools": ROOT / "tools", "omdev": ROOT / "tools"}
 
@@ -22,7 +24,7 @@ def _modules(package: str) -> dict[str, Path]:
 def _imported(file: Path, modules: dict[str, Path]) -> set[str]:
     """The modules that a file imports anywhere in it, also for its annotations only."""
     names: set[str] = set()
-    for node in ast.walk(ast.parse(file.read_text())):
+    for node in imports_of(file):
         if isinstance(node, ast.Import):
             names.update(a.name for a in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -65,6 +67,6 @@ def test_what_is_installed_does_without_what_only_a_clone_has() -> None:
 
 def test_tests_share_code_only_through_support() -> None:
     for file in (ROOT / "tests").rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text())):
+        for node in imports_of(file):
             if isinstance(node, ast.ImportFrom):
                 assert ".test_" not in f".{node.module}", f"{file}:{node.lineno} imports a test module: move that to tests/support"
