@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import sys
-import tomllib
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
@@ -106,6 +105,8 @@ def assignment(option: str, text: str) -> tuple[str, str]:
 
 def toml_value(text: str) -> Any:
     """Parse ``text`` as a TOML value; a bare word is a string."""
+    import tomllib  # only `up` needs it
+
     try:
         return tomllib.loads(f"x = {text}")["x"]
     except tomllib.TOMLDecodeError:
