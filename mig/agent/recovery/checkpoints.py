@@ -15,9 +15,8 @@ import logging
 import os
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from types import NoneType
-from typing import Any, NamedTuple
+from typing import Any
 
 from mig import timeouts
 from mig.agent.cgroups import Placement
@@ -27,14 +26,13 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Root
 from mig.agent.recovery.job_files import JobFiles
-from mig.agent.recovery.stored_keeper import StoredKeeper
+from mig.agent.recovery.restarter import Restarter, RestartPoint
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import KEPT, About, CheckpointDir, Damaged, State
 from mig.checkpoints.receive import CheckpointReceiver
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
 from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
@@ -49,19 +47,6 @@ USED = "used"
 """The file beside a guarded job's checkpoints that lists the files which the job uses (:mod:`mig.homefs.access_log`)."""
 _SOON = 0.5
 """Seconds for which a move waits for a checkpoint in progress before aborting it."""
-STARTS = 3
-"""The limit of restarts from one checkpoint. A guest that brings its host down each time is declared lost."""
-
-
-class RestartPoint(NamedTuple):
-    """The checkpoint from which a guest was restarted."""
-
-    taken: float
-    """The wall time at which it was taken."""
-    guard: str
-    """The name of the guard, if the checkpoint had to be fetched from there."""
-    damaged: list[str]
-    """What is wrong with the newer checkpoints that were skipped."""
 
 
 class Checkpoints:
@@ -74,6 +59,7 @@ class Checkpoints:
         self.kept = CheckpointDir.of(guest.who)
         self.every, self.strict = 0.0, False
         self.files = JobFiles(self.kept, resources)
+        self.restarter = Restarter(guest, keepers, resources, requests, self.files)
         self.number = 0
         """The number of the last checkpoint that was begun."""
         self.guarded: Guarded | None = None
@@ -83,17 +69,13 @@ class Checkpoints:
         self._dumping = asyncio.Lock()  # a guest that is being dumped cannot be moved
         self._one = asyncio.Lock()
         self._is_replicated = False  # whether the guard has a checkpoint
-        self._fetched_from = ""
-        self._damaged: list[str] = []
         self._opened = False  # whether the job's directory exists
         self._arrival: CheckpointReceiver | None = None
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
-        self._starts: dict[int, int] = {}
         self._signals: list[tuple[int, home.Signal]] = []
         self._restarted_from = 0
         self._last_mark = 0  # the checkpoint after which the guest's effects are being logged
-        self._keeper: StoredKeeper | None = None  # of the guest that is being restarted
 
     # -- taking -------------------------------------------------------------------------------------------------------------------
 
@@ -337,41 +319,9 @@ class Checkpoints:
         """
         async with self._one:
             pass  # a checkpoint in progress is now complete or aborted
-        number, img, state = await self._find_last_good()
-        if not self.kept.undo.exists():
-            raise CannotMove(f"{self.kept.undo}, the undo log of its files, is missing")
-        if self._guest.life.is_stored and self._resources.files.has_exited and self._starts.get(number):
-            self._starts[number] -= 1  # it has brought no host down
-        if self._starts.get(number, 0) >= STARTS:
-            raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
-        try:
-            self._resources.externals.rewind(number)
-        except MoveFailed as e:
-            raise CannotMove(e.message) from e
-        await self._resources.restart_file_server()
-        self.files.check_offsets(number)
-        files = self._resources.files
-        await files.ask(f.HandOver(), f.HandedOver)  # the locks stay held, so that nobody sees half-undone files
-        undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=timeouts.UNDOING())
-        if undone.conflicts:
-            raise CannotMove("home's files cannot be rolled back to its last checkpoint", reasons=undone.conflicts)
-        log.info("checkpoint %d: %d file(s) rolled back, %d bytes", number, undone.files, undone.bytes)
-        unwritten = await self.files.resume(number, state)
-        await asyncio.to_thread(self.files.check, self.kept, number, state, unwritten=unwritten)
-        await self._start_keeper(img, state)
-        self._restarted_from, self._starts[number] = number, self._starts.get(number, 0) + 1
-        point = RestartPoint(state.taken, self._fetched_from, self._damaged)
-        self._fetched_from, self._damaged = "", []
+        point = await self.restarter.restart(self.kept, self.guarded if self._is_replicated else None)
+        self._restarted_from = point.number
         return point
-
-    async def _start_keeper(self, img: Path, state: State) -> None:
-        """Start a keeper that holds this checkpoint as a stored guest, and wait until it has reported that."""
-        g = self._guest
-        epoch = g.life.epoch + 1
-        self._keepers.listener.expect(epoch, g.node.id, g.new_move_id())
-        request = self._requests.build(epoch, "store") | {"facts": state.facts.to_map(), "patience": timeouts.factor()}
-        self._keeper = StoredKeeper(request, img, state, self.files.old)
-        await self._keeper.wait_for(g.until(lambda life: life.epoch >= epoch))
 
     # -- for a process that is gone ---------------------------------------------------------------------------------------------------
 
@@ -417,7 +367,7 @@ class Checkpoints:
         async def begin() -> None:
             await self._set_mark(self.number)
             await self.files.resume(self.number, state)
-            await self._start_keeper(self.kept.images(self.number), state)
+            await self.restarter.start_keeper(self.kept.images(self.number), state)
 
         return state, begin
 
@@ -436,27 +386,6 @@ class Checkpoints:
     def signals_since_restart_point(self) -> list[home.Signal]:
         """Return the signals that the guest got after the checkpoint from which it restarts."""
         return [m for n, m in self._signals if n >= self._restarted_from]
-
-    async def _find_last_good(self) -> tuple[int, Path, State]:
-        number, why = await asyncio.to_thread(self.kept.last_good)
-        self._damaged += why
-        if number:
-            self.kept.drop(n for n in self.kept.numbers() if n > number)  # else pruning would keep the damaged ones in place of this one
-            return number, self.kept.images(number), self.kept.state(number)
-        if self.guarded is not None and self._is_replicated:
-            try:
-                number = await asyncio.to_thread(fetch_checkpoint.fetch, self.kept, self.guarded)
-                self._fetched_from = self.guarded.node(self.guarded.guard).name
-                return number, *await asyncio.to_thread(self.kept.load, number)
-            except MigError as e:
-                why.append(str(e))
-        raise CannotMove("it has no checkpoint that can be used", reasons=why)
-
-    async def drop_stored(self) -> None:
-        """Kill the keeper of a failed attempt at a restart, and close its connections."""
-        if self._keeper is not None:
-            await self._keeper.end()
-        self._keepers.listener.drop(self._guest.life.epoch + 1)
 
     async def discard(self) -> None:
         """Delete the checkpoints and logs, because the guest now uses home's files directly, and its changes cannot be undone."""

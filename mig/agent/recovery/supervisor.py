@@ -17,10 +17,11 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.move.home_source import HomeContext
 from mig.agent.recovery import restart_source
-from mig.agent.recovery.checkpoints import Checkpoints, RestartPoint
+from mig.agent.recovery.checkpoints import Checkpoints
 from mig.agent.recovery.guard_link import GuardLink
 from mig.agent.recovery.lease_server import RENEWED_S, LeaseServer
 from mig.agent.recovery.restart_source import RestartSource
+from mig.agent.recovery.restarter import RestartPoint
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.agent.signals import SignalForwarder
@@ -294,7 +295,7 @@ class Supervisor:
             except Exception as e:
                 log.exception("the guest could not be stored; retrying in %g s", backoff)
                 error = failure(f"{g.node.name} cannot restart it", e, f"the restart is retried; to give up: kill -9 {g.pid}")
-            await self._checkpoints.drop_stored()
+            await self._checkpoints.restarter.drop_stored()
             g.stalls.set(Cause.RESTART, error.message)
             if error.message != reported:
                 reported = error.message
