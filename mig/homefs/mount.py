@@ -16,7 +16,7 @@ from typing import Protocol
 from mig import timeouts
 from mig.homefs import parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
-from mig.homefs.callers import AskCaller, MountPointLayer
+from mig.homefs.callers import USES_LOCKS, AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
@@ -157,7 +157,7 @@ class Mount:
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
         self._prefetch = PrefetchLayer(self.operations, self._host_cache, partial(self._may_prefetch, server))
-        self._listener = server.listener
+        self._listener, self._ask_caller = server.listener, server.ask_caller
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
@@ -237,6 +237,8 @@ class Mount:
     def note_lock_request(self) -> bool:
         """Record that the guest uses locks, and return whether the host's delegations must be revoked for that."""
         is_first, self._has_locked = not self._has_locked, True
+        if is_first:
+            self._ask_caller(USES_LOCKS, 0, 0, lambda _: None, "")
         return is_first and self._policy.is_logged and self._write_behind.is_wanted
 
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool:

@@ -24,6 +24,7 @@ from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
 from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
 from mig.agent.recovery.job_files import JobFiles
+from mig.agent.resources.fileserver_link import WHO_KILLED, describe_freed_locks
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
@@ -289,11 +290,12 @@ class MoveCoordinator:
             restarts = g.can_restart
             g.post(CellLost(why))
             if restarts:
-                raise MoveFailed(f"{g.name} was not moved: {why}; it is restarted from its last checkpoint")
-            raise MigError(f"{g.name} is lost: {why}, and it has no checkpoint")
+                hint = "repeat the move once mosps shows that it runs"
+                raise MoveFailed(f"{g.name} was not moved: {why}; it is restarted from its last checkpoint", hint=hint)
+            raise MigError(f"{g.name} is lost: {why}, and it has no checkpoint", hint=f"start it again; {WHO_KILLED}")
         if self._has_stored_locks:
             self._has_stored_locks = False
-            text = f"{why} while it was stored, so its file locks were free for a time; check the files that they protect"
+            text = describe_freed_locks(f"{why} while it was stored")
             self._resources.conflicts.notify(home.Notice(kind="error", text=text, prints=True))
         await self._resources.restart_file_server()
 

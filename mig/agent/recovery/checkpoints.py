@@ -27,11 +27,13 @@ from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Root
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.restarter import Restarter, RestartPoint
+from mig.agent.resources.fileserver_link import describe_freed_locks
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import KEPT, About, CheckpointDir, Damaged, State
 from mig.checkpoints.receive import CheckpointReceiver
+from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard.state import Guarded
 from mig.kernel import clocks, procfs
@@ -339,15 +341,18 @@ class Checkpoints:
             raise CannotMove(
                 f"{about.comm} ({about.pid}) is not resumed automatically", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
-        _, state = await asyncio.to_thread(old.load, number)
+        img, state = await asyncio.to_thread(old.load, number)
         if (sandbox := state.facts.sandbox) is not None and sandbox.view:
             self._resources.set_view(View.reopen(sandbox, has_given=bool(state.facts.shared_files)))
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)
-        for doubt in undone.doubts:
+        doubts = list(undone.doubts)
+        if about.boot == g.who.boot and images.locks(img):
+            doubts.append(describe_freed_locks("it was resumed after its processes at home had ended"))
+        for doubt in doubts:
             await g.event("recover", "warning", reason=doubt)
-        state.warnings += undone.doubts
+        state.warnings += doubts
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
         self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
         about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot

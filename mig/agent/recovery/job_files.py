@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from mig import timeouts
-from mig.agent.resources.fileserver_link import FileServerLink
+from mig.agent.resources.fileserver_link import WHO_KILLED, FileServerLink
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses, removed, scratch
@@ -100,7 +100,8 @@ class JobFiles:
         server, then = self._offsets.get(number, (None, {}))
         if server is not self._resources.files and (moved := [fd for fd, at in self._shared_offsets().items() if then.get(fd, at) != at]):
             reasons = [f"it shares its position in {os.readlink(f'/proc/self/fd/{fd}')} with another process" for fd in moved]
-            raise CannotMove("its file server was killed, so its file positions cannot be rewound", reasons=reasons)
+            hint = f"start it again with its own redirection (mosrun -A 10 CMD > FILE); {WHO_KILLED}"
+            raise CannotMove("its file server was killed, so its file positions cannot be rewound", reasons=reasons, hint=hint)
 
     async def resume(self, number: int, state: State) -> bytes:
         """Have the file server, which may be a new one, track the job from this checkpoint on. Return the log records that it could not

@@ -12,13 +12,16 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
+from mig.agent.resources.fileserver_link import describe_freed_locks
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, State
+from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
 from mig.messages import file_server as f
+from mig.messages import home
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +64,9 @@ class Restarter:
             self._resources.externals.rewind(number)
         except MoveFailed as e:
             raise CannotMove(e.message) from e
+        if self._resources.files.has_exited and (self._resources.files.may_hold_locks or images.locks(img)):
+            text = describe_freed_locks("its file server was killed")
+            self._resources.conflicts.notify(home.Notice(kind="error", text=text, prints=True))
         await self._resources.restart_file_server()
         self._files.check_offsets(number)
         files = self._resources.files

@@ -19,6 +19,14 @@ from mig.trust import links
 
 log = logging.getLogger(__name__)
 
+WHO_KILLED = "journalctl -k at home shows whether memory ran out"
+"""Advice for the user of a guest whose file server was killed."""
+
+
+def describe_freed_locks(cause: str) -> str:
+    """Return the warning for a guest whose locks have ended with its file server."""
+    return f"{cause}, so its file locks were free for a time; check the files that they protect"
+
 
 class FileServerLink:
     """A running ``mig.agent.fileserver``. Hosts connect to its ``port``; its own queries arrive on the socket ``questions``."""
@@ -31,6 +39,8 @@ class FileServerLink:
         """The ID of the mount that the previous guest has left on its host, if any."""
         self.has_undo_log = False
         """Whether the server has been told to log the guest's changes. A replacement cannot continue that log without a rollback."""
+        self.may_hold_locks = False
+        """Whether the guest has asked this server for a file lock."""
         self._groups: dict[int, list[int]] = {}
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
@@ -98,6 +108,7 @@ class FileServerLink:
             log.warning("the file server cannot be parked: %r", e)
             return False
         self.questions.close()
+        self.may_hold_locks = False
         self._lock, self._exchange = asyncio.Lock(), None  # the next guest has another event loop
         return done
 

@@ -20,7 +20,7 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, RENAMED, WITH_NUMBER
+from mig.homefs.callers import COMES_HOME, RENAMED, USES_LOCKS, WITH_NUMBER
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -104,6 +104,9 @@ class ConflictResolver:
                         self._tasks.spawn(self._offer(files, offer))
                     case fileserver_queries.Lacks() as lacking:
                         self._tasks.spawn(self._on_missing_file(files, lacking))
+                    case fileserver_queries.Caller(id=number, what=what) if what == USES_LOCKS:
+                        files.may_hold_locks = True
+                        await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
                     case fileserver_queries.Caller() as caller:
                         self._tasks.spawn(self._ask_caller(files, caller))
                     case fileserver_queries.Dying(id=number):
