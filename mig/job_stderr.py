@@ -2,33 +2,71 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import fcntl
 import logging
 import os
 import select
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 from mig.kernel.fullio import write_all
 
 log = logging.getLogger(__name__)
 
 
-def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: bool = True) -> None:
-    """Write ``lines``, each prefixed with the job's name ``what``, to the descriptor ``fd`` of the process ``pid`` if it has room.
+def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: bool = True) -> list[str]:
+    """Write ``lines``, each prefixed with the job's name ``what``, to the descriptor ``fd`` of the process ``pid``.
 
-    ``into_files`` must be false while a checkpoint remains: the undo would take our write to a regular file for another program's.
+    Return those that are left because it is closed or full. ``into_files`` must be false while a checkpoint remains: the undo would take
+    our write to a regular file for another program's.
     """
-    if not (text := "".join(f"mosrun: {what}: {line}\n" for line in lines)):
-        return
+    if not (left := list(lines)):
+        return []
     try:
-        ours = libc.pidfd_getfd(pid, fd)
-        try:
-            writable = select.poll()
-            writable.register(ours, select.POLLOUT)
-            if (into_files or not stat.S_ISREG(os.fstat(ours).st_mode)) and writable.poll(0):
-                write_all(ours, text.encode(errors="replace")[: select.PIPE_BUF])
-        finally:
-            os.close(ours)
-    except OSError as e:  # the process has no standard error; the events carry the same text
+        with _borrowed(pid, fd) as ours:
+            return _write(ours, what, left) if into_files or not stat.S_ISREG(os.fstat(ours).st_mode) else []
+    except OSError as e:  # the events carry the same text
         log.info("nothing can be printed on the standard error of %s: %s", what, e)
+        return left if e.errno == errno.EBADF else []
+
+
+def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], *, into_files: bool) -> None:
+    """Write ``lines`` to the standard error of ``parent``, or of its nearest ancestor that can take them.
+
+    Only processes of the user ``uid`` count that were running at the job's ``start``, in clock ticks; a younger one has reused the PID.
+    """
+    with contextlib.suppress(ProcessLookupError):
+        while lines and parent > 1 and (its := procfs.stat(parent)).start <= start and set(procfs.status(parent).uids) == {uid}:
+            try:
+                with _borrowed(parent, 2) as ours:
+                    # A program that has closed its standard error may have a database or a connection under that number.
+                    is_output = os.isatty(ours) or fcntl.fcntl(ours, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
+                    is_users = os.stat(f"/proc/{parent}/fd").st_uid == uid  # else it is not dumpable, and its files are not the user's
+                    if is_output and is_users and (into_files or not stat.S_ISREG(os.fstat(ours).st_mode)):
+                        lines = _write(ours, what, lines)
+            except OSError as e:
+                log.info("nothing can be printed on the standard error of process %d: %s", parent, e)
+            parent = its.ppid
+
+
+@contextlib.contextmanager
+def _borrowed(pid: int, fd: int) -> Iterator[int]:
+    ours = libc.pidfd_getfd(pid, fd)
+    try:
+        yield ours
+    finally:
+        os.close(ours)
+
+
+def _write(fd: int, what: str, lines: list[str]) -> list[str]:
+    """Write the lines for which there is room, and return the others."""
+    writable = select.poll()
+    writable.register(fd, select.POLLOUT)
+    for i, line in enumerate(lines):
+        if not writable.poll(0):
+            return lines[i:]
+        write_all(fd, f"mosrun: {what}: {line}".encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")
+    return []

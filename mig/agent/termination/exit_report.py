@@ -27,7 +27,9 @@ class ExitReport:
     def __init__(self, guest: HomeGuest) -> None:
         self._guest = guest
         self._warnings: list[str] = []
-        self.unreliable = self._has_printed = False
+        self._printed: set[str] = set()
+        self._parent = guest.facts.ppid, guest.facts.uid, guest.who.start
+        self.unreliable = False
         self._interrupted: asyncio.Future[int] | None = None
 
     def warn(self, text: str, *, unreliable: bool) -> None:
@@ -38,7 +40,7 @@ class ExitReport:
 
     def reset(self) -> None:
         """Forget the warnings that the root's exit has reported."""
-        self._warnings, self.unreliable = [], False
+        self._warnings, self._printed, self.unreliable = [], set(), False
 
     @property
     def lines(self) -> list[str]:
@@ -75,14 +77,15 @@ class ExitReport:
         return UNRELIABLE << 8 if self.unreliable and not status else status
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
-        """Print the warnings on the job's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
-        self._has_printed = True
-        if self._warnings:
-            job_stderr.warn(job_root(self._guest.pid), what, self._warnings, into_files=into_files)
+        """Print the new warnings on the job's standard error, or else on its parent's. See :func:`mig.job_stderr.warn`."""
+        if new := [text for text in self._warnings if text not in self._printed]:
+            self._printed.update(new)
+            left = job_stderr.warn(job_root(self._guest.pid), what, new, into_files=into_files)
+            job_stderr.warn_parent(*self._parent, what, left, into_files=into_files)
 
     async def close_stderr(self, close: Callable[[], None]) -> None:
         """Print the warnings so far after a moment, and call ``close``. GNU programs close their standard error just before they exit."""
         await asyncio.sleep(_STDERR_LINGER_S)
-        if not self._has_printed and job_root(self._guest.pid) == self._guest.pid:  # a part's are printed elsewhere, at its exit
+        if job_root(self._guest.pid) == self._guest.pid:  # a part's are printed elsewhere, at its exit
             self.print_warnings(self._guest.name, into_files=False)
         close()

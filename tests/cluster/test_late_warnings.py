@@ -1,0 +1,39 @@
+"""A warning that the job's standard error cannot take appears on its parent's."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import servant
+
+pytestmark = pytest.mark.thorough
+
+CAUSE, WARNING = ": < /proc/locks", "has listed the file locks"
+
+
+def start(script: str) -> str:
+    return f"p = subprocess.Popen({['mosrun', '-q', '-N', 'n2', 'sh', '-c', script]}, stdin=-1, stdout=-3, stderr=-1)"
+
+
+def test_after_it_was_closed(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(start(f"echo /proc/* > /dev/null; exec 2>&-; read line; {CAUSE}"))
+        early = s.ask("p.stderr.read().decode()")
+        assert s.ask("p.stdin.close(), p.wait()") == (None, 0) and s.end() == 0
+        assert (late := s.last_words()).count(WARNING) == 1 and (early + late).count("has searched the processes") == 1
+
+
+def test_while_it_is_full(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(start(f"{CAUSE}; head -c 65536 /dev/zero >&2"))
+        assert s.ask("p.wait()") == 0 and s.end() == 0 and s.last_words().count(WARNING) == 1
+
+
+def test_about_a_process_that_outlives_the_root(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(start(f"exec 3<&0; {{ read line <&3; {CAUSE}; }} &"))
+        assert s.ask("p.wait(), p.stdin.close()") == (0, None)
+        lab.wait_for(lambda: any(WARNING in e.get("reason", "") for e in lab.events("n1", kind="end")), "its last process has exited")
+        assert s.end() == 0 and s.last_words().count(WARNING) == 1
