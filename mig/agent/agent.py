@@ -353,6 +353,8 @@ class Agent:
     # -- the deputy ------------------------------------------------------------------------------------------------------------
 
     def _on_deputy_signal(self, s: link.Signal) -> None:
+        if self.children.parent_death.is_duplicate(s):
+            return
         self.exit_report.interrupt(s.sig)
         if not self.signals.notify_terminal(s) and not self.supervisor.detect_shutdown(s.sig):
             self.checkpoints.log_signal(to_message(s))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping
 from mig import timeouts, wire
 from mig.agent.children import spawn
 from mig.agent.children.deputies import ChildDeputies
+from mig.agent.children.parent_death import ParentDeath
 from mig.agent.children.reservations import Reservations
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.deputy_link import DeputyLink
@@ -22,7 +23,7 @@ from mig.agent.keepers import Keepers
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.messages import children, home
-from mig.messages.children import AskPids, ChildSignal, Covered, Origin, ParentDeathSignal, Probed, Process, Processes
+from mig.messages.children import AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
 
@@ -61,8 +62,7 @@ class Children:
         self._reported: set[str] = set()
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
-        self._parent_watch: asyncio.Future[None] | None = None
-        self._death_signal = 0
+        self.parent_death = ParentDeath(guest, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
 
@@ -148,30 +148,10 @@ class Children:
                 self._on_probes(pids, from_file=bool(from_file))
             case ParentDeathSignal(sig=sig):
                 if 0 <= sig < signal.NSIG and k.epoch == self._guest.life.epoch:
-                    self._set_death_signal(sig)
+                    self.parent_death.set_signal(sig)
             case _:
                 return False
         return True
-
-    def _set_death_signal(self, sig: int) -> None:
-        """Replace the root's parent-death signal. Each restore sets it again, which must not cancel one that is due."""
-        self._death_signal = sig
-        if sig and self._parent_watch is None:
-            self._parent_watch = self._guest.tasks.spawn(self._signal_at_parents_death())
-        if sig != signal.SIGKILL:  # that cannot arrive twice, and the deputy's also ends a guest that is stored
-            self._guest.tasks.spawn(self._deputy.cancel_death_signal())
-
-    async def _signal_at_parents_death(self) -> None:
-        """Signal the root when its deputy gets another parent. Its parent in the cell is a placeholder, which never exits."""
-        f = self._guest.facts
-        with contextlib.suppress(ProcessLookupError):  # the root has exited
-            if procfs.stat(f.pid).ppid != f.ppid:  # the parent has exited before, or the job was restarted without it
-                return
-            while procfs.stat(f.pid).ppid == f.ppid:
-                await asyncio.sleep(_POLL_S)
-            await asyncio.sleep(_POLL_S)  # a part's parent is a deputy, which may only be getting replaced
-            if (sig := self._death_signal) and self._guest.pid == f.pid and procfs.state(f.ppid) in (None, "Z"):
-                self.forward(ChildSignal(pid=f.pid, sig=sig, origin=Origin(pid=f.ppid, uid=f.uid)))
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""
