@@ -51,6 +51,8 @@ class DeputyHandle:
         self.holder = 0
         self.before_exit: Callable[[int, bool], Awaitable[None]] | None = None
         """Called with the root's wait status before the deputy exits, and with whether other processes live on."""
+        self.before_replacing: Callable[[list[int]], Awaitable[None]] | None = None
+        """Called with the originals of the guest's children before their last signals are collected."""
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
@@ -134,12 +136,18 @@ class DeputyHandle:
         if source.held_members() & set(descendants):
             self._members = held_memory.HeldMembers(descendants)
             await asyncio.to_thread(self._originals.block_signals)
-        await self.collect_child_signals()
-        if self._members is None:
+            await self.collect_child_signals()
+        else:
+            await self._collect_last_signals()
             self._originals = None
             for p in descendants:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(p, signal.SIGKILL)
+
+    async def _collect_last_signals(self) -> None:
+        if self._originals is not None and self.before_replacing is not None:
+            await self.before_replacing(self._originals.pids)
+        await self.collect_child_signals()
 
     async def collect_child_signals(self) -> None:
         """Pass on the signals that the originals of the guest's children have received."""
@@ -158,7 +166,7 @@ class DeputyHandle:
     async def kill_members(self) -> None:
         """Kill the original's frozen descendants, once their memory is not needed or their pipe ends must close. Idempotent."""
         if self._members is not None:
-            await self.collect_child_signals()
+            await self._collect_last_signals()
             if self._originals is not None:
                 self._originals.close()
             await self._members.end()

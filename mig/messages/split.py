@@ -83,6 +83,14 @@ class CancelSplit(Message, op="cancel split", by="the guest's agent"):
 
 
 @record(frozen=True, kw_only=True)
+class GivenAway(Message, op="given away", by="the guest's agent"):
+    """Signals for the part's descendants are no longer passed on."""
+
+    since_ns: int
+    """Home's monotonic time."""
+
+
+@record(frozen=True, kw_only=True)
 class Ended(Message, op="part ended", by="the child's agent"):
     """The child has exited with this wait status, and its output is delivered."""
 

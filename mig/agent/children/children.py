@@ -15,6 +15,7 @@ from mig.agent.children import spawn
 from mig.agent.children.deputies import ChildDeputies
 from mig.agent.children.parent_death import ParentDeath
 from mig.agent.children.reservations import Reservations
+from mig.agent.children.signal_gap import SignalGap
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
@@ -62,6 +63,8 @@ class Children:
         self._reported: set[str] = set()
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
+        self._gap: SignalGap | None = None
+        deputy.before_replacing = self.watch_signals
         self.parent_death = ParentDeath(guest, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
@@ -86,6 +89,7 @@ class Children:
             await self._store()  # first: creating a deputy can take long
             if not self._deputy.has_originals:
                 await self._deputies.update()
+                self.check_signals()
                 await self._store()
                 self._guest.update(children=self._deputies.shown()[:_MOST_LISTED])
             elif self._deputy.link is not None:
@@ -93,6 +97,35 @@ class Children:
             if (covered := (self._epoch, self._deputies.covered())) != self._covered and self._epoch == self._guest.life.epoch:
                 self._covered = covered
                 self._keepers.send(Covered(pids=covered[1]))
+
+    async def watch_signals(self, pids: Collection[int], since_ns: int | None = 0) -> None:
+        """Detect the signals that miss these children until they have their deputies; see :class:`SignalGap`."""
+        if pids and self._gap is None and not self._guest.life.is_over:
+            gap = await asyncio.to_thread(SignalGap, pids, since_ns)
+            self.unwatch_signals()
+            self._gap = gap
+
+    def begin_gap(self, since_ns: int) -> None:
+        """Note the monotonic time from which a part's former agent has not passed signals on. Only the first call counts."""
+        if self._gap is not None and self._gap.since_ns is None:
+            self._gap.since_ns = since_ns
+
+    def check_signals(self) -> None:
+        """Warn of the signals that may have missed a child, and stop watching each child that has its deputy or has exited."""
+        if (gap := self._gap) is None:
+            return
+        for warning in gap.warnings(self._deputies.created_ns, is_at_home=self._guest.row.where == self._guest.node.name):
+            self.report_and_warn(warning)
+        if self._epoch:
+            gap.groups = {pid: gap.groups[pid] for pid in gap.groups.keys() & self._deputies.missing()}
+            if not (gap.groups and self._deputies.has_work):
+                self.unwatch_signals()
+
+    def unwatch_signals(self) -> None:
+        """Undo :meth:`watch_signals`. Idempotent."""
+        if self._gap is not None:
+            self._gap.close()
+            self._gap = None
 
     def check_pids(self) -> None:
         """Report if processes at home have got PIDs from the guest's range."""
@@ -124,6 +157,7 @@ class Children:
     async def close(self) -> None:
         """End all child deputies; idempotent."""
         self._is_closed, self._deputies.processes = True, {}  # a pass that is under way creates no more
+        self.unwatch_signals()
         async with self._updating:
             await self._deputies.end_all()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import socket
@@ -49,6 +50,7 @@ class _Child:
 
     def __init__(self, process: Process, deputy: DeputyLink) -> None:
         self.process, self.deputy, self.pid = process, deputy, deputy.deputy.pid
+        self.created_ns = time.monotonic_ns()
         self.last_report: Process | None = None
         self.awaits_group = False
         """Whether the process has joined a group that does not exist at home yet."""
@@ -82,6 +84,10 @@ class ChildDeputies:
     def missing(self) -> set[int]:
         """Return the processes whose PID no deputy occupies."""
         return {pid for pid in self.processes if pid not in self._children or self._children[pid].pid != pid}
+
+    def created_ns(self, pid: int) -> float:
+        """Return the monotonic time at which the process got its deputy: infinity if it has none yet, and 0 if that was killed."""
+        return self._children[pid].created_ns if pid in self._children else 0 if pid in self._killed else math.inf
 
     @property
     def has_work(self) -> bool:

@@ -38,6 +38,11 @@ class Originals:
         self._living = {pid for pid in tree[1:] if procfs.state(pid) is not None}
         self._lock = threading.Lock()
 
+    @property
+    def pids(self) -> list[int]:
+        """The descendants."""
+        return self._tree[1:]
+
     def block_signals(self) -> None:
         """Block all signals in all of their threads."""
         for pid in self._tree[1:]:

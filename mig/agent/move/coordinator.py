@@ -220,6 +220,7 @@ class MoveCoordinator:
             self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
             request = self._requests.build(1, wanted.kind, wanted.hold_s)
             move = home.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)
+            await self._children.watch_signals([pid for pid in g.facts.tree if pid != g.pid], None)
             answer = await self.parent.move(move, self._on_parent_report, partial(self._resources.expire_names, heard=True))
             if answer is None:  # the source is lost, so only the destination knows the outcome
                 with contextlib.suppress(TimeoutError):
@@ -227,7 +228,9 @@ class MoveCoordinator:
                 if not g.life.epoch:
                     raise MigError(f"{g.name} has ended with its guest on {offer.where}")
             elif not answer.ok:
+                self._children.unwatch_signals()
                 raise MigError.from_wire(answer.error)
+            self._children.begin_gap(time.monotonic_ns())  # an agent of an older version does not tell
             self._deputy.before_exit = lambda status, others: self.parent.tell(split.Ended(status=status, has_survivors=others))
             self._deputy.adopt(Deputy(g.pid, link.dup(), -1))
         g.tasks.spawn(self.parent.listen(self._children.signal_group))
@@ -237,9 +240,11 @@ class MoveCoordinator:
         await self._children.wait_until_shown()
         return answer.result or {} if answer is not None else {}
 
-    def _on_parent_report(self, m: home.Progress | home.Doubt | ChildSignal) -> None:
+    def _on_parent_report(self, m: home.Progress | home.Doubt | ChildSignal | split.GivenAway) -> None:
         if isinstance(m, ChildSignal):
             self._children.forward(m)
+        elif isinstance(m, split.GivenAway):
+            self._children.begin_gap(m.since_ns)
         elif isinstance(m, home.Doubt):
             self.on_doubt(m.error)
         elif self.order is not None:

@@ -44,7 +44,7 @@ class ParentLink:
         return split.Offer.from_map(m)
 
     async def move(
-        self, order: home.Move, on_report: Callable[[home.Progress | home.Doubt | ChildSignal], None],
+        self, order: home.Move, on_report: Callable[[home.Progress | home.Doubt | ChildSignal | split.GivenAway], None],
         expire: Callable[[], Awaitable[object]],
     ) -> home.Moved | None:  # fmt: skip
         """Have the parent's keeper move the part, and return the outcome; None if the parent guest was lost before it was known."""
@@ -52,13 +52,14 @@ class ParentLink:
         await self.tell(order)
         with contextlib.suppress(OSError, EOFError):
             while True:
-                match read(await wire.arecv(self._sock), home.Moved, home.Progress, home.Doubt, ChildSignal, split.SyncPart):
+                m = await wire.arecv(self._sock)
+                match read(m, home.Moved, home.Progress, home.Doubt, ChildSignal, split.SyncPart, split.GivenAway):
                     case home.Moved() as outcome:
                         return outcome
                     case split.SyncPart():
                         await expire()
                         await self.tell(home.Expired())
-                    case home.Progress() | home.Doubt() | ChildSignal() as report:
+                    case home.Progress() | home.Doubt() | ChildSignal() | split.GivenAway() as report:
                         on_report(report)
         return None
 

@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 import socket
+import time
 from collections.abc import Mapping
 
 from mig import binaries, installation, paths, timeouts, wire
@@ -155,7 +156,7 @@ class Parts:
                 if s.link is not None:
                     s.link[1].break_off()
             else:
-                for m in self._children.give_away(s.pid, s.tree):
+                for m in (split.GivenAway(since_ns=time.monotonic_ns()), *self._children.give_away(s.pid, s.tree)):
                     await s.tell(m)
             g.post(MoveAdvanced(Move.NONE))
             await self._children.update()

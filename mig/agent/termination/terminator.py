@@ -55,6 +55,7 @@ class Terminator:
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
         with g.reporting_errors():
             self._children.check_pids()
+            self._children.check_signals()
         for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
         is_cut_off = not status and externals.missed_sigpipe(lambda text: self._report.warn(text, unreliable=False))

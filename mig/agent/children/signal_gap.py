@@ -1,0 +1,73 @@
+"""Detects signals for a guest's children while their originals, or the deputies of another agent, are replaced by deputies.
+
+A PID can be given to a new process only after the old one is gone. In between, a signal is dropped or finds no process. It is reported
+and not repeated, because the kernel has not checked its sender's permission.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Callable, Iterable
+
+from mig.kernel import clocks
+from mig.kernel.tracepoints import Recorder, Sample
+
+log = logging.getLogger(__name__)
+
+_CONDITION = f'sig > 0 && sig < {signal.NSIG} && !(comm ~ "mig-*")'
+
+
+class SignalGap:
+    """Records the signals that are sent at home, for the processes ``pids``. The constructor blocks.
+
+    Only signals from the monotonic time ``since_ns`` on count, and none while that is None.
+    """
+
+    def __init__(self, pids: Iterable[int], since_ns: int | None) -> None:
+        self.since_ns = since_ns
+        self.groups: dict[int, int] = {}
+        """The process group of each process."""
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                self.groups[pid] = os.getpgid(pid)
+        self._recorders: list[Recorder] = []
+        try:
+            for call in ("kill", "rt_sigqueueinfo"):
+                self._recorders.append(Recorder(f"syscalls/sys_enter_{call}", _CONDITION, ["pid", "sig"]))
+        except OSError as e:
+            log.warning("a signal that misses a child is not detected: %s", e)
+
+    def warnings(self, created_ns: Callable[[int], float], *, is_at_home: bool) -> list[str]:
+        """Return a warning for each signal that was sent before the monotonic time at which its process got its deputy."""
+        if self.since_ns is None:
+            return []
+        offset, missed = clocks.monotonic_offset(), {}
+        for call in (call for recorder in self._recorders for call in recorder.read(self.since_ns - offset)):
+            if pids := [pid for pid in self._targets(call, is_at_home) if call.time_ns + offset < created_ns(pid)]:
+                missed[call.values[1]] = min(pids)
+        names = {int(sig): sig.name for sig in signal.Signals}
+        return [
+            f"{names.get(sig, f'signal {sig}')} may have missed its process {pid} at the end of a move; if that still runs, send it again"
+            for sig, pid in missed.items()
+        ]
+
+    def _targets(self, call: Sample, is_at_home: bool) -> list[int]:
+        target, sig = call.values
+        if call.pid in (0, target, os.getpid()) or (target <= 0 and sig == signal.SIGCONT):  # the root's SIGCONT goes to its group
+            return []
+        try:
+            if os.readlink(f"/proc/{call.pid}/ns/pid") != os.readlink("/proc/self/ns/pid"):
+                return []
+            target = target or -os.getpgid(call.pid)
+        except OSError:  # the sender has exited, and may have been one of the guest's own processes
+            if is_at_home:
+                return []
+        return [pid for pid, group in self.groups.items() if target in (pid, -group)]
+
+    def close(self) -> None:
+        """Stop recording. Idempotent."""
+        while self._recorders:
+            self._recorders.pop().close()

@@ -1,0 +1,61 @@
+"""A signal that is sent while a process changes its deputy arrives, or its user is told."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.split import child, parent, wait_until_listed
+
+pytestmark = pytest.mark.thorough
+
+BLOCK = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])"
+SENDER = """
+def send_in_gap(pid, target):
+    select.select([os.pidfd_open(pid)], [], [])
+    ctypes.CDLL(None).kill(target, int(signal.SIGUSR1))
+"""
+
+
+def check(lab: Any, s: Servant, guest: int, pid: int, ask: str) -> None:
+    def is_told() -> bool:
+        return any(f"SIGUSR1 may have missed its process {pid}" in e.get("error", "") for e in lab.events("n1", kind="error", pid=guest))
+
+    lab.wait_for(lambda: is_told() or s.ask(ask), "the signal arrives or is reported", timeout=10)
+
+
+@pytest.mark.parametrize("to_group", [False, True])
+def test_at_a_first_move(lab: Any, to_group: bool) -> None:
+    with servant(lab) as s, servant(lab) as user:
+        s.do((GUESTS / "splittable.py").read_text() + BLOCK)
+        pid = s.ask("start()")
+        user.do(SENDER)
+        user.begin(f"send_in_gap({pid}, {-s.ask('os.getpgid(0)') if to_group else pid})")
+        s.move("n2")
+        user.answer()
+        check(lab, s, s.pid, pid, f"ask({pid}, 'len(signal.sigpending())')")
+
+
+def test_at_a_split(lab: Any) -> None:
+    with parent(lab) as s, servant(lab) as user:
+        s.do(BLOCK)
+        part = child(lab, s, "CHILDREN.clear(); grandchild = start()")
+        wait_until_listed(lab, pid := s.ask(f"ask({part}, 'grandchild')"))
+        user.do(SENDER)
+        user.begin(f"send_in_gap({pid}, {pid})")
+        migrate(lab, part, "n3")
+        user.answer()
+        check(lab, s, part, pid, f"ask({part}, 'ask({pid}, \"len(signal.sigpending())\")')")
+
+
+def test_a_later_signal_causes_no_warning(lab: Any) -> None:
+    with servant(lab) as s, servant(lab) as user:
+        s.do((GUESTS / "splittable.py").read_text())
+        pid = s.ask("start()")
+        s.move("n2")
+        wait_until_listed(lab, pid)
+        user.do(f"os.kill({pid}, signal.SIGTERM)")
+        s.do(f"wait({pid})")
+        assert s.end() == 0 and s.last_words() == ""
