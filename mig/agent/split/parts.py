@@ -351,7 +351,7 @@ class Parts:
             else:
                 relay.resume()
         ended = m or split.Ended(status=int(signal.SIGKILL))
-        relay.resume()
+        relay.resume(has_exited=True)
         await relay.flush()
         await relay.end(ended.status, has_survivors=ended.has_survivors)
 

@@ -12,12 +12,15 @@ import struct
 import termios
 from collections.abc import Awaitable, Callable, Collection
 
+from mig import timeouts
 from mig.channels.records import RunReader
 from mig.deputy.link import HEAD, SI_QUEUE
 from mig.messages.children import Origin, Process
 from mig.tasks import Tasks
 
 _CHUNK = 65536
+_RESCAN_S = 2.0
+"""Seconds within which a scan reports that the reverse deputy has continued."""
 _SENDER = struct.Struct("=iiI4xQ")
 """``struct sender``."""
 
@@ -43,6 +46,10 @@ class Relay:
         self._tasks = Tasks()
         self._continues = 0
         self._is_stopped = self._is_group_stopped = False
+        self._is_part_stopped = False
+        self._is_continuing = False
+        """Whether the stopped part was sent a SIGCONT, and has not reported its effect yet."""
+        self._last_scan: Process | None = None
         self._reports: dict[int, Process] = {}
         self._group_turn = asyncio.Lock()
         self.has_ended = False
@@ -149,8 +156,23 @@ class Relay:
         if sig == signal.SIGCONT:
             self._continues += 1
             self._is_stopped = False
+            if from_guest and self._last_scan is not None and self._last_scan.stopped:
+                self._tasks.spawn(self._check_continued(self._last_scan, self._continues))
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
+            self._forward(sig, origin)
+
+    def _forward(self, sig: int, origin: Origin | None) -> None:
+        """Signal the part. A SIGSTOP waits for :meth:`resume` while a SIGCONT is under way, which it would discard or overtake."""
+        self._is_continuing |= sig == signal.SIGCONT and self._is_part_stopped
+        if sig != signal.SIGSTOP or not self._is_continuing:
             self._signal_part(sig, origin)
+
+    async def _check_continued(self, scan: Process, continues: int) -> None:
+        """Stop the part again if no scan follows a SIGCONT: then ``scan`` had overtaken that, and was about a later SIGSTOP."""
+        await asyncio.sleep(_RESCAN_S * timeouts.factor())
+        if self._last_scan is scan and self._continues == continues and not (self._is_stopped or self.has_ended):
+            self._is_stopped = True
+            self._forward(signal.SIGSTOP, None)
 
     def _is_news(self, p: Process) -> bool:
         """Return whether the process has continued or stopped. The keeper repeats a report if it has done both between two scans."""
@@ -159,9 +181,10 @@ class Relay:
 
     def on_scan(self, p: Process) -> None:
         """Handle the reverse deputy's state in a process scan, which is how a SIGSTOP to it becomes known."""
+        self._last_scan = p
         if self._is_news(p) and (stopped := p.stopped) != self._is_stopped and not self.has_ended:
             self._is_stopped = stopped
-            self._signal_part(signal.SIGSTOP if stopped else signal.SIGCONT, None)
+            self._forward(signal.SIGSTOP if stopped else signal.SIGCONT, None)
 
     def on_monitor_scan(self, p: Process) -> None:
         """Handle the group monitor's state in a process scan: only a SIGSTOP to the whole group stops it."""
@@ -176,13 +199,17 @@ class Relay:
 
     async def stop(self, sig: int) -> None:
         """Stop the reverse deputy with the signal that has stopped the part."""
+        self._is_part_stopped, self._is_continuing = True, False
         if not self._is_stopped:
             self._is_stopped = True
             await self._send(b"Z", sig, self._continues)
 
-    def resume(self) -> None:
-        """Continue the reverse deputy, because the part has continued or exited."""
-        if self._is_stopped:
+    def resume(self, *, has_exited: bool = False) -> None:
+        """Continue the reverse deputy, because the part has continued or exited, unless the parent has stopped it again since."""
+        is_echo, self._is_continuing, self._is_part_stopped = self._is_continuing and not has_exited, False, False
+        if self._is_stopped and is_echo:
+            self._signal_part(signal.SIGSTOP, None)
+        elif self._is_stopped:
             self._is_stopped = False
             self._wake()
 
