@@ -355,7 +355,8 @@ class DestinationKeeper(KeeperBase):
         return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
 
     def _must_hurry(self) -> bool:
-        return self.held or self.row.state in ("moving", "stopped") or self.prepared.cell.guest_cgroup.is_freeze_requested()
+        """Return whether a move, checkpoint, freeze or stop waits for the guest."""
+        raise NotImplementedError
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""

@@ -26,7 +26,7 @@ from mig.checkpoints.lease import SILENT_S
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.homefs.client import mount, pending
-from mig.kernel import clocks
+from mig.kernel import clocks, procfs
 from mig.messages import home
 from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
@@ -37,6 +37,8 @@ from mig.tasks import beat, lasting
 
 log = logging.getLogger(__name__)
 
+_STOPS = (signal.SIGSTOP, signal.SIGTSTP)
+
 
 class RunningKeeper(DestinationKeeper):
     """The part of a keeper that follows its running guest, and reports on it to home."""
@@ -46,7 +48,9 @@ class RunningKeeper(DestinationKeeper):
         self._moving: Runner | None = None
         self._without_files = False
         self._kept = threading.Event()
-        self._has_exited = False
+        self._has_exited = self._is_stop_held = False
+        self._expects_stop = False
+        """Whether the next stop is not the root's own doing: home has sent it, or the root has arrived stopped."""
         self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
         self.parked: mount.FuseMount | None = None
         """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
@@ -69,6 +73,7 @@ class RunningKeeper(DestinationKeeper):
 
     async def _supervise(self) -> None:
         self.guest.on_resume()
+        self._expects_stop = procfs.state(self.guest.pid) == "T"
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:
             self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)
@@ -176,12 +181,26 @@ class RunningKeeper(DestinationKeeper):
                         await self._report_root_exit(status)
                     return status
                 case Stopped(sig=sig):
-                    self.row.state = "stopped"
+                    is_own = self.row.state == "running" and sig in _STOPS and not self._expects_stop
+                    self.row.state, self._expects_stop = "stopped", False
+                    if is_own:
+                        await self._deliver_output()
                     await self.tell_agent(home.Stopped(sig=sig))
                 case _:
                     self.row.state = "running"
                     await self.tell_agent(home.Continued())
         return None
+
+    def _must_hurry(self) -> bool:
+        is_stopped = self.row.state == "stopped" and not self._is_stop_held
+        return self.held or is_stopped or self.row.state == "moving" or self.prepared.cell.guest_cgroup.is_freeze_requested()
+
+    async def _deliver_output(self) -> None:
+        """Wait until the output of a root that has stopped itself is in the shared pipes: its parent may take the stop for its turn."""
+        if self.proxies.order is not None and (barrier := self.proxies.order.barrier()) is not None:
+            self._is_stop_held = True
+            await asyncio.wait([barrier])
+            self._is_stop_held = False
 
     async def _report_root_exit(self, status: int) -> None:
         """Tell home that the root has exited before other processes, after the root's output."""
@@ -222,6 +241,10 @@ class RunningKeeper(DestinationKeeper):
     def _signal(self, sig: int, sender: int, origin: Origin | None, *, group: bool) -> None:
         if sig in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
             self.network.interrupt_drain()
+        if sig in _STOPS:
+            self._expects_stop, self._is_stop_held = True, False
+        elif sig == signal.SIGCONT and self.row.state == "stopped":
+            self._expects_stop = False
         if self._survivors is None:
             self.children.signal_root(self.guest, sig, sender, origin, group=group)
         else:
