@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,13 +16,14 @@ from pathlib import Path
 from mig.cell.resources import local_calls
 from mig.cell.resources.placeholders import Placeholders
 from mig.kernel import libc, procfs
-from mig.kernel.tracepoints import Recorder, Sample
+from mig.kernel.tracepoints import Counter, Recorder, Sample
 from mig.network import sockets
 from mig.network.home_names import MOST
 
 _INET_SIZES = (16, 28)
-_OTHER_SIZES = (2, 12, 20, 88)
-"""The sizes of the addresses of autobind, netlink, packet sockets and AF_ALG."""
+_AUTOBIND_SIZE = 2
+_OTHER_SIZES = (12, 20, 88)
+"""The sizes of the addresses of netlink, packet sockets and AF_ALG."""
 _MOST_UNIX_SIZE = 110
 _LOCAL_NS = 60_000
 """A bind that takes longer has created a socket file at home."""
@@ -41,6 +43,9 @@ class BindCalls:
             self._entries = Recorder("syscalls/sys_enter_bind", local_calls.NOT_CRIU, ["fd", "addrlen"], cgroup=str(cgroup), pages=4)
             stack.callback(self._entries.close)
             self._exits = Recorder("syscalls/sys_exit_bind", local_calls.NOT_CRIU, ["ret"], cgroup=str(cgroup), pages=4, wakes=True)
+            stack.callback(self._exits.close)
+            not_unix = f"family != {socket.AF_UNIX:d} && {local_calls.NOT_CRIU}"
+            self._other_sockets = Counter("syscalls/sys_enter_socket", not_unix, cgroup=str(cgroup))
             stack.pop_all()
         self._read_ns = 0
         self._unfinished: dict[int, Sample] = {}
@@ -48,6 +53,10 @@ class BindCalls:
     async def wait(self, timeout: float | None, or_until: Callable[[], bool] | None = None) -> None:
         """Wait until a call has returned that :meth:`take` has not seen; see :func:`local_calls.wait_for_hit`."""
         await local_calls.wait_for_hit(self._exits, self._read_ns, timeout, or_until=or_until)
+
+    def are_all_unix(self) -> bool:
+        """Return whether no socket of another family has been created."""
+        return not self._other_sockets.read()
 
     def take(self) -> Iterator[tuple[Sample, int]]:
         """Yield the entry of each call that has succeeded since the last time, with its duration in nanoseconds."""
@@ -65,6 +74,7 @@ class BindCalls:
         """Stop recording. Idempotent."""
         self._entries.close()
         self._exits.close()
+        self._other_sockets.close()
 
 
 class Bindings:
@@ -104,7 +114,9 @@ class Bindings:
         if may_be_unix or self.names or self._is_first or self._calls is None:
             self.names, named = self._placeholders.guests_names()
             if may_be_unix:
-                self._check_missed(sum(size not in (*_INET_SIZES, *_OTHER_SIZES) and ns < _LOCAL_NS for size, ns in may_be_unix), named)
+                are_unix = self._calls is not None and not self._has_sockets and self._calls.are_all_unix()
+                ignored = (_AUTOBIND_SIZE,) if are_unix else (_AUTOBIND_SIZE, *_INET_SIZES, *_OTHER_SIZES)
+                self._check_missed(sum(size not in ignored and ns < _LOCAL_NS for size, ns in may_be_unix), named)
         now = time.monotonic_ns()
         self._young += [entry._replace(time_ns=now) for entry, _ in calls if entry.values[1] >= min(_INET_SIZES)]
         due = {(entry.pid, entry.values[0]) for entry in self._young if entry.time_ns <= now - _SETTLED_NS}
