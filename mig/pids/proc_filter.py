@@ -32,12 +32,16 @@ def _globs(first: int, last: int) -> Iterator[str]:
         first += count * 10**free
 
 
-def foreign_path(ranges: Iterable[PidRange], argument: str = "filename", also: Iterable[str] = ()) -> str:
-    """Return the filter on the path ``argument`` of a system call, which needs Linux 5.17. The globs ``also`` match in any case."""
+def foreign_path(ranges: Iterable[PidRange], argument: str = "filename", also: Iterable[str] = (), *, anywhere: bool = False) -> str:
+    """Return the filter on the path ``argument`` of a system call, which needs Linux 5.17. The globs ``also`` match in any case.
+
+    With ``anywhere``, every directory may be a symbolic link to /.
+    """
 
     def any_of(globs: Iterable[str]) -> str:
         return "(" + " || ".join(f'{argument}.ustring ~ "{glob}"' for glob in globs) + ")"
 
     own = any_of(f"/proc/{glob}{rest}" for glob in patterns(ranges) for rest in ("", "/*"))
-    unusual = any_of(["//proc/[1-9]*", "/proc//[1-9]*", "/proc/*./[1-9]*", "proc/[1-9]*", "*./proc/[1-9]*", *also])
+    below = "?*/proc/[1-9]*" if anywhere else "*./proc/[1-9]*"
+    unusual = any_of(["//proc/[1-9]*", "/proc//[1-9]*", "/proc/*./[1-9]*", "proc/[1-9]*", below, *also])
     return f"{any_of(['*proc*'])} && ({unusual} || ({any_of(['/proc/[1-9]*'])} && !{own}))"  # the first rejects most paths quickly

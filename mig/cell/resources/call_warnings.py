@@ -40,11 +40,12 @@ class _Lookups:
 
     def __init__(self, cgroup: Path, own: list[PidRange], *, has_entered: bool) -> None:
         self._cgroup, self._own, self._is_seen = str(cgroup), own, has_entered
+        self._has_root_link = False
         self._counters = self._open()
 
     def _open(self) -> list[Counter]:
         kinds = {call: (argument, _ENTRIES.get(call, ())) for call, argument in _LOOKUPS.items()}
-        paths = {kind: foreign_path(self._own, *kind) for kind in set(kinds.values())}
+        paths = {kind: foreign_path(self._own, *kind, anywhere=self._has_root_link) for kind in set(kinds.values())}
         conditions = {call: f"{paths[kind]} && {NOT_CRIU}{_NOT_PARASITE.get(call, '')}" for call, kind in kinds.items()}
         with contextlib.ExitStack() as stack:
             made = (Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup) for call, condition in conditions.items())
@@ -54,7 +55,16 @@ class _Lookups:
 
     def add_own(self, pids: Iterable[PidRange]) -> None:
         before, self._own = merge(self._own), merge([*self._own, *pids])
-        if self._counters and self._own != before:
+        if self._own != before:
+            self._reopen()
+
+    def add_root_link(self) -> None:
+        if not self._has_root_link:
+            self._has_root_link = True
+            self._reopen()
+
+    def _reopen(self) -> None:
+        if self._counters:
             with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
                 counters, is_seen = self._open(), self.read()
                 self.close()
@@ -101,6 +111,12 @@ class CallWarnings:
         for detector, _ in self._detectors:
             if isinstance(detector, _Lookups):
                 detector.add_own(pids)
+
+    def add_root_link(self) -> None:
+        """Take ``proc/PID`` below any directory for a lookup from now on, because the guest knows a symbolic link to /."""
+        for detector, _ in self._detectors:
+            if isinstance(detector, _Lookups):
+                detector.add_root_link()
 
     def note_search(self) -> None:
         """Note a search of /proc that no tracepoint has seen."""

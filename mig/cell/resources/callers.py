@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 from collections.abc import Awaitable, Callable
 
 from mig import losses, timeouts
@@ -20,6 +21,7 @@ from mig.homefs.callers import (
     EXECUTES,
     IS_TOO_LONG,
     LINKS_TO_PROC,
+    LINKS_TO_ROOT,
     LOCKED_DIRECTORY,
     MAY_MAP,
     MODIFIES,
@@ -50,6 +52,9 @@ _MODIFYING = {_CREAT, 76, 90, 268, 452, 92, 94, 260, 132, 235, 261, 280, 188, 18
 _PATH_AT = dict.fromkeys((4, 6, 21, 76, 86, 90, 92, 94, 132, 188, 189, 191, 192, 194, 195, 197, 198, 235), 0)
 _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463, 464, 465, 466), 1)
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
+_LOOKUP_AT = _PATH_AT | {2: 0, 80: 0, 89: 0, 257: 1, 267: 1, _OPENAT2: 1}
+"""The same with the variants of open, chdir and readlink."""
+_PATH_MAX = 4096
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
 _LSEEK, _PWRITE, _PWRITEV = 8, 18, 296
@@ -92,6 +97,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return any(_executes(pid, m.ino) for pid in guest.pids())
     if m.what == MAY_MAP:
         return await asyncio.to_thread(_may_map, guest.pids(), m.ino)
+    if m.what == LINKS_TO_ROOT:
+        tracers.add_root_link()
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():
         return False
     if m.what == MUST_NOT_ENTER:
@@ -106,6 +113,10 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
     if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
         return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
     call = await _call(m.tid)
+    if m.what == LINKS_TO_ROOT:  # this call has passed its tracepoint already
+        if await asyncio.to_thread(_names_process, call, m.tid):
+            tracers.note_search()
+        return False
     if m.what == OVERWROTE_END:
         is_write = call.nr in (_WRITE, _WRITEV, _PWRITE, _PWRITEV, _PWRITEV2)
         path = os.readlink(f"/proc/{m.tid}/fd/{call.args[0] & 0xFFFFFFFF}") if is_write else "a file"
@@ -207,6 +218,18 @@ def _uses_name(call: procfs.Syscall, tid: int) -> bool:
         return call.nr in _PATH_AT and libc.process_vm_readv(tid, call.args[_PATH_AT[call.nr]], 1) != b"\0"
     except OSError:
         return False  # the path is NULL, or another thread has unmapped it
+
+
+def _names_process(call: procfs.Syscall, tid: int) -> bool:
+    """Return whether the path of ``call`` has ``proc/PID`` below some directory."""
+    if call.nr not in _LOOKUP_AT:
+        return False
+    try:
+        with open(f"/proc/{tid}/mem", "rb", buffering=0) as memory:
+            path = os.pread(memory.fileno(), _PATH_MAX, call.args[_LOOKUP_AT[call.nr]]).partition(b"\0")[0]
+    except OSError:
+        return False  # another thread has unmapped the path
+    return re.search(rb"./proc/+[1-9]", path) is not None
 
 
 def _has_locked_directory(pids: list[int]) -> bool:

@@ -66,6 +66,10 @@ class Tracers:
         """Note the other processes of a part's job, which have placeholders in its cell."""
         self._calls.add_own(singles(pids))
 
+    def add_root_link(self) -> None:
+        """Note that the guest has read or followed a symbolic link to /."""
+        self._calls.add_root_link()
+
     def note_search(self) -> None:
         """Note that the guest has reached /proc through a symbolic link."""
         self._calls.note_search()

@@ -1,4 +1,4 @@
-"""Tell the keeper when the guest reads or follows a symbolic link to /proc or /proc/PID.
+"""Tell the keeper when the guest reads or follows a symbolic link to /, /proc or /proc/PID.
 
 The guest cannot see a process at home there, and the keeper's tracepoints see only the path that it has passed, not where that leads.
 """
@@ -12,11 +12,11 @@ from functools import partial
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.callers import LINKS_TO_PROC, AskCaller
+from mig.homefs.callers import LINKS_TO_PROC, LINKS_TO_ROOT, AskCaller
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, Request
 
-_TARGET = re.compile(rb"/+proc(?:/([1-9]\d{0,6})(?:/.*)?)?", re.DOTALL)
+_TARGET = re.compile(rb"/+(proc(?:/([1-9]\d{0,6})(?:/.*)?)?)?", re.DOTALL)
 
 
 class ProcLinkLayer:
@@ -33,7 +33,7 @@ class ProcLinkLayer:
 
     def _readlink(self, inner: Do, r: Request) -> bytes | int | Deferred:
         target = inner(r)
-        if not isinstance(target, bytes) or b"proc" not in target.split(b"/"):
+        if not isinstance(target, bytes) or (b"proc" not in target.split(b"/") and target.strip(b"./")):
             return target
         node, tid = self._o.nodes.get(r.node), r.pid
         directory = b"/" if target.startswith(b"/") else os.path.dirname(os.readlink(b"/proc/self/fd/%d" % node.fd))
@@ -42,9 +42,9 @@ class ProcLinkLayer:
         self.is_any_cached = True
         if not self._o.keeper_answers or self._o.databases.is_restoring(r.uid):
             return target
-        pid = int(found[1] or 0)
+        what, pid = LINKS_TO_PROC if found[1] else LINKS_TO_ROOT, int(found[2] or 0)
 
         def after_query(answer: Callable[[], None]) -> None:
-            self._ask(LINKS_TO_PROC, tid, node.number, lambda _: self._o.in_order(answer), str(pid))
+            self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), str(pid))
 
         return Deferred(after_query, target)
