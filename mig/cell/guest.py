@@ -27,7 +27,7 @@ class Guest:
     def __init__(self, cell: Cell, cpu_s: float) -> None:
         """``cpu_s`` is the CPU time that the guest has used before it came to this cell."""
         self.cell = cell
-        self._cpu_s = cpu_s
+        self.earlier_cpu_s = self._cpu_s = cpu_s
         self._cpu_offset_s = cpu_s - cell.guest_cgroup.cpu_s()  # the restore is not the guest's work
         self.pid = cell.guest_pid
         self.part: Cgroup | None = None

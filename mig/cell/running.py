@@ -109,6 +109,7 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
+        self._tasks.spawn(self.tracers.watch_cpu_clocks(self.guest.pids, self.guest.earlier_cpu_s))
         if self.tracers.probes is not None:
             self._tasks.spawn(self.tracers.probes.run())
         if self.tracers.parent_death is not None and self.guest.has_root:
@@ -283,6 +284,8 @@ class RunningKeeper(DestinationKeeper):
         if self.tracers.probes is not None:
             await self.tracers.probes.flush()
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
+        if self.tracers.cpu_clocks is not None:
+            notices += self.tracers.cpu_clocks.take()
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))

@@ -58,13 +58,14 @@ class Counter:
 
     It counts in ``threads`` and in those that they start, or in the cgroup with the path ``cgroup``, or else in all processes. With
     ``until_exec`` a thread stops counting when it executes a program. The constructor raises ``OSError`` if the kernel lacks the tracepoint
-    or forbids its use.
+    or forbids its use. Without ``inherits``, the threads and processes that ``threads`` start do not count.
     """
 
     def __init__(
-        self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False
-    ) -> None:
-        attr = _attributes(event, _INHERIT * (threads is not None) | _REMOVE_ON_EXEC * until_exec)
+        self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False,
+        inherits: bool = True,
+    ) -> None:  # fmt: skip
+        attr = _attributes(event, _INHERIT * (inherits and threads is not None) | _REMOVE_ON_EXEC * until_exec)
         self._fds = _open(event, condition, attr, threads, cgroup)
 
     def read(self) -> int:

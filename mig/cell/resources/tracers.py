@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from mig.cell.children.probes import PidProbes
@@ -9,6 +10,7 @@ from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
+from mig.cell.resources.cpu_clocks import LEAST_S, CpuClocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches, record_parent_death_signals, record_probes
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.stale_appends import StaleAppends
@@ -25,7 +27,8 @@ class Tracers:
     """The detectors for a guest on ``node``. Those that it does not need stay None."""
 
     def __init__(self, node: str) -> None:
-        self._calls = CallWarnings(node)
+        self._node, self._calls = node, CallWarnings(node)
+        self.cpu_clocks: CpuClocks | None = None
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
@@ -58,6 +61,11 @@ class Tracers:
             self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
 
+    async def watch_cpu_clocks(self, pids: Callable[[], list[int]], lost_s: float) -> None:
+        """Start :attr:`cpu_clocks` for a guest that has used ``lost_s`` seconds before. It already runs, so its pause does not grow."""
+        if lost_s >= LEAST_S:
+            self.cpu_clocks = await asyncio.to_thread(CpuClocks, self._node, pids(), lost_s, self._calls.note_failure)
+
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
         self._calls.add_own([pids])
@@ -82,6 +90,6 @@ class Tracers:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
-        for tracer in (self._calls, *optional, self.stale_offsets):
+        for tracer in (self._calls, *optional, self.cpu_clocks, self.stale_offsets):
             if tracer is not None:
                 tracer.close()

@@ -1,0 +1,71 @@
+"""Tell the user when a guest depends on its CPU time, which restarts from zero at each arrival because no system call sets it.
+
+A reading is only an event: many runtimes and compilers take one for statistics that they never show.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import resource
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from mig.cell.resources.local_calls import OnFailure
+from mig.kernel import procfs
+from mig.kernel.tracepoints import Counter
+from mig.messages.home import Notice
+
+LEAST_S = 1.0
+"""The lost CPU time from which a guest is watched."""
+_MOST_PROCESSES = 16
+_READINGS = {
+    "clock_gettime": f"which_clock == {time.CLOCK_PROCESS_CPUTIME_ID}", "getrusage": f"who == {resource.RUSAGE_SELF}", "times": "tbuf != 0",
+}  # fmt: skip
+_LIMIT = re.compile(r"^Max cpu time +(\d+)", re.M)
+
+
+class CpuClocks:
+    """Watches the processes ``pids``, which had together used ``lost_s`` seconds when they arrived on ``node``. The constructor blocks."""
+
+    def __init__(self, node: str, pids: Iterable[int], lost_s: float, on_failure: OnFailure) -> None:
+        self._lost_s, self._what = lost_s, f"restarted from zero on {node}, after the job had used {lost_s:.0f} s"
+        self._limits: dict[int, int] = {}
+        self._counters: list[Counter] = []
+        for pid in (pids := sorted(pids)):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if limit := _LIMIT.search(Path(f"/proc/{pid}/limits").read_text()):
+                    self._limits[pid] = int(limit[1])
+        try:
+            for call, condition in _READINGS.items():
+                self._counters.append(Counter(f"syscalls/sys_enter_{call}", condition, threads=pids[:_MOST_PROCESSES], inherits=False))
+        except OSError as e:
+            on_failure(e)
+
+    def take(self) -> list[Notice]:
+        """Return the notices that have become due. Each is returned once."""
+        notices = []
+        if any(counter.read() for counter in self._counters):
+            self.close()
+            notices.append(Notice(kind="cpu time", text=f"it has read its CPU time, which {self._what}; mosps has the total"))
+        if limits := [limit for pid, limit in list(self._limits.items()) if self._may_exceed(pid, limit)]:
+            self._limits = {}
+            what = f"it may have exceeded its limit of {min(limits)} s (ulimit -t), because its CPU time {self._what}"
+            notices.append(Notice(kind="limits", text=f"{what}; to enforce the limit, run it without moves or checkpoints", prints=True))
+        return notices
+
+    def _may_exceed(self, pid: int, limit: int) -> bool:
+        try:
+            stat = procfs.stat(pid)
+        except ProcessLookupError:
+            del self._limits[pid]
+            return False
+        used_s = (stat.utime + stat.stime) / os.sysconf("SC_CLK_TCK")
+        return used_s >= LEAST_S and used_s + self._lost_s > limit  # an idle shell has not used the time of its children
+
+    def close(self) -> None:
+        """Stop counting readings. Idempotent."""
+        while self._counters:
+            self._counters.pop().close()
