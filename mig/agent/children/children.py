@@ -286,10 +286,10 @@ class Children:
         """Return the link to the deputy of child ``pid``, if it has one with that PID."""
         return self._deputies.link_of(pid)
 
-    async def lend(self, pid: int) -> None:
-        """Stop serving the deputy of a child that is about to be split off."""
+    async def lend(self, pid: int, tree: Collection[int]) -> None:
+        """Stop serving the deputy of a child that is about to be split off with the processes ``tree``."""
         async with self._updating:
-            self._deputies.lend(pid)
+            self._deputies.lend(pid, tree)
 
     def take_back(self, pid: int) -> None:
         """Serve that deputy again, because the split has failed."""

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from mig import timeouts
@@ -71,6 +71,8 @@ class ChildDeputies:
         """Processes whose deputy was killed, and which the scan still lists."""
         self._lent: dict[int, tuple[_Child, socket.socket] | None] = {}
         """Processes that are being split off, each with its deputy and a link that nobody reads; None once another agent has those."""
+        self._leaving: Collection[int] = ()
+        """The processes of the split in progress. Their deputies catch signals even after a scan has stopped listing them."""
         self._blocked_since: dict[int, float] = {}
         self._retry_at: dict[int, float] = {}
         self._root_ids = (0, 0)
@@ -143,14 +145,16 @@ class ChildDeputies:
         child = self._children.get(pid)
         return child.deputy.deputy.sock if child is not None and child.pid == pid else None
 
-    def lend(self, pid: int) -> None:
-        """Stop serving a deputy, whose signals then wait in its link."""
+    def lend(self, pid: int, tree: Collection[int]) -> None:
+        """Stop serving a deputy, whose signals then wait in its link. ``tree``: the processes that leave with it."""
+        self._leaving = tree
         if (child := self._children.pop(pid, None)) is not None:
             self._lent[pid] = child, child.deputy.deputy.sock.dup()
             child.deputy.close()
 
     def take_back(self, pid: int) -> None:
         """Undo :meth:`lend`."""
+        self._leaving = ()
         if (lent := self._lent.pop(pid, None)) is not None:
             child, sock = lent
             try:
@@ -162,6 +166,7 @@ class ChildDeputies:
 
     def give_away(self, pid: int) -> None:
         """Leave a lent deputy to another agent. The process with its PID, a reverse deputy, gets no other."""
+        self._leaving = ()
         if (lent := self._lent.get(pid)) is not None:
             lent[1].close()
         self._lent[pid] = None
@@ -185,7 +190,7 @@ class ChildDeputies:
         for pid, child in list(self._children.items()):
             if pid in self.processes:
                 self._mirror_stop(child, self.processes[pid])
-            else:
+            elif pid not in self._leaving:
                 self._end(self._children.pop(pid).deputy)
 
     def _lineage(self, pid: int, tried: set[int]) -> list[Process]:

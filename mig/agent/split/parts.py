@@ -232,7 +232,7 @@ class Parts:
                     return report
                 case split.HoldPart():
                     g.post(InputHeld(g.life.epoch))
-                    await self._children.lend(s.pid)
+                    await self._children.lend(s.pid, s.tree)
                     g.tasks.spawn(self._send_held())
                 case split.SyncPart():
                     g.tasks.spawn(self._sync(s))
