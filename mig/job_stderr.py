@@ -33,8 +33,8 @@ def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: 
         return left if e.errno == errno.EBADF else []
 
 
-def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], *, into_files: bool) -> None:
-    """Write ``lines`` to the standard error of ``parent``, or of its nearest ancestor that can take them.
+def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], *, into_files: bool) -> list[str]:
+    """Write ``lines`` to the standard error of ``parent``, or of its nearest ancestor that can take them. Return those that are left.
 
     Only processes of the user ``uid`` count that were running at the job's ``start``, in clock ticks; a younger one has reused the PID.
     """
@@ -50,6 +50,7 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
             except OSError as e:
                 log.info("nothing can be printed on the standard error of process %d: %s", parent, e)
             parent = its.ppid
+    return lines
 
 
 @contextlib.contextmanager

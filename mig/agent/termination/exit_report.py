@@ -79,9 +79,9 @@ class ExitReport:
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
         """Print the new warnings on the job's standard error, or else on its parent's. See :func:`mig.job_stderr.warn`."""
         if new := [text for text in self._warnings if text not in self._printed]:
-            self._printed.update(new)
             left = job_stderr.warn(job_root(self._guest.pid), what, new, into_files=into_files)
-            job_stderr.warn_parent(*self._parent, what, left, into_files=into_files)
+            left = job_stderr.warn_parent(*self._parent, what, left, into_files=into_files)
+            self._printed |= set(new) - set(left)
 
     async def close_stderr(self, close: Callable[[], None]) -> None:
         """Print the warnings so far after a moment, and call ``close``. GNU programs close their standard error just before they exit."""
