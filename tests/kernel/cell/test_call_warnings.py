@@ -25,7 +25,7 @@ WITHOUT_STRING_FILTERS = """
 from mig.cell.resources import call_warnings
 from mig.kernel import cgroup
 from mig.pids.ranges import PidRange
-call_warnings.foreign_path = lambda own, argument, also: f'{argument}.unknown == "/proc"'  # as .ustring is before Linux 5.17
+call_warnings.foreign_path = lambda own, argument, also, anywhere: f'{argument}.unknown == "/proc"'  # as .ustring is before Linux 5.17
 warnings = call_warnings.CallWarnings("n2")
 warnings.watch_processes(cgroup.root(), "/proc/sys/debug", [PidRange(1, 9)])
 print(*(warning for warning in warnings.take() if "cannot check" in warning))
