@@ -25,7 +25,7 @@ def test_a_job_survives_the_death_of_its_hosts(lab: LabUnderTest, expected: Expe
         lab.wait_for(lambda seen=seen: job.saved() > seen, "it is saved there")
         host = job.host()
         lab.kill(host)
-        lab.wait_for(lambda lost=lost: len(lab.events(HOME, kind="recover", outcome="stored")) == lost, "it is started again")
+        lab.wait_for(lambda lost=lost: len(lab.events(HOME, kind="recover", outcome="stored", pid=job.first_pid)) == lost, "its restart")
         lab.start(host)
     assert job.end() == expected
     nothing_left(lab)
