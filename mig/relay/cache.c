@@ -446,8 +446,9 @@ int cache_timeout(struct conn *c)
 size_t cache_overdue(struct conn *c, unsigned char *message)
 {
 	size_t n = 0;
+	long now = c->cache ? now_ms() : 0;
 	for (int i = 0; c->cache && i < c->cache->opens; i++)
-		if (!c->cache->open[i].pinned && now_ms() >= pin_due(c->cache, &c->cache->open[i]))
+		if (!c->cache->open[i].pinned && now >= pin_due(c->cache, &c->cache->open[i]))
 			n = pin(&c->cache->open[i], message, n);
 	return n;
 }
