@@ -9,9 +9,9 @@ import logging
 import os
 import select
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
-from mig.kernel import libc, procfs
+from mig.kernel import pidfd, procfs
 from mig.kernel.fullio import write_all
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: 
     if not (left := list(lines)):
         return []
     try:
-        with _borrowed(pid, fd) as ours:
+        with pidfd.borrowed(pid, fd) as ours:
             return _write(ours, what, left) if into_files or not stat.S_ISREG(os.fstat(ours).st_mode) else []
     except OSError as e:  # the events carry the same text
         log.info("nothing can be printed on the standard error of %s: %s", what, e)
@@ -41,7 +41,7 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
     with contextlib.suppress(ProcessLookupError):
         while lines and parent > 1 and (its := procfs.stat(parent)).start <= start and set(procfs.status(parent).uids) == {uid}:
             try:
-                with _borrowed(parent, 2) as ours:
+                with pidfd.borrowed(parent, 2) as ours:
                     # A program that has closed its standard error may have a database or a connection under that number.
                     is_output = os.isatty(ours) or fcntl.fcntl(ours, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
                     is_users = os.stat(f"/proc/{parent}/fd").st_uid == uid  # else it is not dumpable, and its files are not the user's
@@ -51,15 +51,6 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
                 log.info("nothing can be printed on the standard error of process %d: %s", parent, e)
             parent = its.ppid
     return lines
-
-
-@contextlib.contextmanager
-def _borrowed(pid: int, fd: int) -> Iterator[int]:
-    ours = libc.pidfd_getfd(pid, fd)
-    try:
-        yield ours
-    finally:
-        os.close(ours)
 
 
 def _write(fd: int, what: str, lines: list[str]) -> list[str]:

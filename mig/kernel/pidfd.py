@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
-from mig.kernel import procfs
+from mig.kernel import libc, procfs
 from mig.kernel.libc import oserror
 from mig.model import ProcessId
 
@@ -48,3 +50,13 @@ def send_info(fd: int, sig: int, info: bytes) -> None:
     """pidfd_send_signal(2) with a ``siginfo_t``, which Python's lacks. Raises ``OSError``."""
     if _libc.syscall(_NR_PIDFD_SEND_SIGNAL, fd, int(sig), info, 0) < 0:
         oserror("pidfd_send_signal")
+
+
+@contextlib.contextmanager
+def borrowed(pid: int, fd: int) -> Iterator[int]:
+    """Yield a duplicate of the descriptor ``fd`` of process ``pid``, and close it afterwards. Raises ``OSError``."""
+    copy = libc.pidfd_getfd(pid, fd)
+    try:
+        yield copy
+    finally:
+        os.close(copy)

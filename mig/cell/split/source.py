@@ -13,7 +13,6 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Iterator
 
 from mig import wire
 from mig.agent.move.home_source import leave
@@ -31,7 +30,7 @@ from mig.homefs import ioctls
 from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.cut import Cut, Route
-from mig.kernel import libc, pidfd, procfs
+from mig.kernel import pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.modes import WORTH_PRECOPY
 from mig.messages import home
@@ -161,7 +160,7 @@ class SplitSource(HostSource):
         for index, (pid, fd) in self._survey.shared_offsets(now).items():
             if index is None or index not in self._survey.files:
                 return False
-            with _duplicate(pid, fd) as copy:
+            with pidfd.borrowed(pid, fd) as copy:
                 self._offsets[self._survey.files.index(index)] = pid, fd, ioctls.settle(copy)[0]
         return True
 
@@ -181,7 +180,7 @@ class SplitSource(HostSource):
     def _mark_offsets(self) -> None:
         with contextlib.ExitStack() as copies:
             shared = {
-                i: file_offsets.Shared(copies.enter_context(_duplicate(pid, fd)), position, contended=True)
+                i: file_offsets.Shared(copies.enter_context(pidfd.borrowed(pid, fd)), position, contended=True)
                 for i, (pid, fd, position) in self._offsets.items()
             }
             file_offsets.mark(self.img, shared, self.targets)
@@ -247,12 +246,3 @@ class SplitSource(HostSource):
 def _is_alike(now: Route, planned: Route | None) -> bool:
     """Return whether what home has prepared for a pipe still serves it. The reverse deputy reports EOF for a pipe that it does not have."""
     return now is planned or (now, planned) in ((Route.TO_REST, Route.TO_REST_WITH_OTHERS), (Route.ENDED, Route.FROM_REST))
-
-
-@contextlib.contextmanager
-def _duplicate(pid: int, fd: int) -> Iterator[int]:
-    copy = libc.pidfd_getfd(pid, fd)
-    try:
-        yield copy
-    finally:
-        os.close(copy)
