@@ -180,7 +180,7 @@ class Daemon:
         timeouts.use(me.patience)
         timeouts.use_grace(self.config.orphan_grace)
         try:
-            await self.discovery.start()
+            self.discovery.start()
             self.peers.start(me.addr, me.port)
         except OSError as e:
             raise _cannot_listen(me, e) from e
@@ -313,7 +313,7 @@ class Daemon:
     def _node_changed(self, c: Changed) -> None:
         n = c.node
         outcome = "rebooted" if c.rebooted else c.state
-        with contextlib.suppress(OSError):  # _keep_publishing_peers retries every second and logs the error
+        with contextlib.suppress(OSError):  # _keep_publishing_peers retries, and logs the error
             self._publish_peers()
         self.events.add("node", to=n.name, addr=n.addr, outcome=outcome, reason=f"was {c.before}" if c.before else "new")
         if c.rebooted or c.state in ("alive", "dead", "left"):

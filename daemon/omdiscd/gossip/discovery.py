@@ -93,7 +93,7 @@ class Discovery:
                 else:
                     self.warn(f"no multicast on {name}: {error.strerror}")
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Bind the gossip sockets. Raises ``OSError`` if the port is in use or the address is not local."""
         for s in list(self._sockets):
             try:
