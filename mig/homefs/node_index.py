@@ -85,7 +85,7 @@ class NodeIndex:
             node.regular, node.socket, node.host_size = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode), st.st_size
             self._next += 1
         self.by_id[node.id] = self._by_key[key] = node
-        self._opened_one()
+        self._count_open(node)
         return node
 
     def _remove(self, node: Node) -> None:
@@ -175,35 +175,39 @@ class NodeIndex:
             self.by_id.clear()
             self._by_key.clear()
 
-    def _opened_one(self) -> None:
+    def _count_open(self, node: Node) -> None:
+        """Count the node's new descriptor, and close older ones if there are too many.  Needs the lock."""
+        node.used = self._tick = self._tick + 1
         self._open += 1
         if self._open > self._max_open:
             self._close_some()
 
     def _close_some(self) -> None:
         """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
-        idle = sorted((n for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID), key=lambda n: (n.used, n.id))
+        idle = sorted((n.used, n.id, n) for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID)
         # the youngest quarter stays: a request that is being answered in another thread uses its node right now
-        for node in idle[: len(idle) * 3 // 4]:
-            fd, node.fd = node.fd, -1
-            os.close(fd)
-            self._open -= 1
+        for used, _, node in idle[: len(idle) * 3 // 4]:
+            if node.used == used:  # get() takes no lock, and each close lets other threads run
+                fd, node.fd = node.fd, -1
+                os.close(fd)
+                self._open -= 1
 
     def _reopen(self, node: Node) -> None:
-        if node.fd >= 0:
-            return
-        above = self.by_id.get(node.parent)
-        if above is None or node.parked:
-            raise OSError(errno.ESTALE, "the file must be looked up again")
-        if above.fd < 0:
-            self._reopen(above)
-        try:
-            fd = os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd)
-        except FileNotFoundError as e:
-            raise OSError(errno.ESTALE, "the file is no longer where it was") from e
-        st = os.stat(fd)
-        if (st.st_dev, st.st_ino) != node.key:
-            os.close(fd)
-            raise OSError(errno.ESTALE, "another file has taken the name")
-        node.fd, node.mount = fd, 0
-        self._opened_one()
+        """Open the node by name, after those of its directories that are closed too."""
+        closed: dict[int, Node] = {}
+        while node.fd < 0:
+            if node.parked or node.parent not in self.by_id or node.id in closed:  # renames at home can leave a cycle of stale parents
+                raise OSError(errno.ESTALE, "the file must be looked up again")
+            closed[node.id] = node
+            node = self.by_id[node.parent]
+        for node in reversed(closed.values()):
+            try:
+                fd = os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.by_id[node.parent].fd)
+            except FileNotFoundError as e:
+                raise OSError(errno.ESTALE, "the file is no longer where it was") from e
+            st = os.stat(fd)
+            if (st.st_dev, st.st_ino) != node.key:
+                os.close(fd)
+                raise OSError(errno.ESTALE, "another file has taken the name")
+            node.fd, node.mount = fd, 0
+            self._count_open(node)

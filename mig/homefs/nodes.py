@@ -148,7 +148,7 @@ class NodeTable(CachedMetadata):
                 node.parent, node.name = parent, name
                 if node.fd < 0:
                     node.fd, node.mount = fd, 0
-                    self._opened_one()
+                    self._count_open(node)
                 else:
                     if self._synthetic.outside.get(key) == pinned:  # one inode on two mounts: keep the one that the guest may write through
                         os.dup2(fd, node.fd, inheritable=False)
