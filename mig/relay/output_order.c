@@ -5,6 +5,9 @@
  * not been read yet, until the keeper echoes a u64 ticket. Other requests pass. One ticket is outstanding at a time. Ticket 0 from the
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
  * writes, packets and pipes, which are seldom a signal.
+ *
+ * The same queue holds a non-blocking lock request until earlier RELEASEs of its file are answered. close(2) does not wait for those, so
+ * the request could overtake them on another connection, and fail because of a lock that the guest has given up.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -140,19 +143,29 @@ static int must_wait(const struct conn *c, const unsigned char *message, size_t 
 	return kind == UNLIKELY_SIGNAL && is_log(in.nodeid) ? NO_SIGNAL : kind;
 }
 
+static int awaits_release(const struct conn *c, const unsigned char *message, size_t n)
+{
+	struct fuse_in_header in;
+	if (c->fuse != FUSE || n < sizeof in)
+		return 0;
+	memcpy(&in, message, sizeof in);
+	return (in.opcode == FUSE_SETLK || in.opcode == FUSE_GETLK) && was_locked[in.nodeid % NODES] && cache_follows_release(c->cache, &in);
+}
+
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 {
-	int kind = must_wait(c, message, n);
-	if (!kind)
+	int is_early = awaits_release(c, message, n), kind = must_wait(c, message, n);
+	if (!kind && !is_early)
 		return 0;
 	struct held *h = malloc(sizeof *h + n), **last = &first;
 	if (!h)
 		abort(); /* the request would overtake the output */
-	wanted = asked + (keeper >= 0);
+	if (kind)
+		wanted = asked + (keeper >= 0);
 	if (kind == SIGNAL)
 		strict = wanted;
 	c->is_held = c->fuse != FUSE;
-	*h = (struct held){NULL, c, wanted, n};
+	*h = (struct held){NULL, c, kind ? wanted : 0, n};
 	memcpy(h->message, message, n);
 	while (*last)
 		last = &(*last)->next;
@@ -163,7 +176,7 @@ int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 
 struct conn *output_order_next(void)
 {
-	return first && first->ticket <= answered ? first->conn : NULL;
+	return first && first->ticket <= answered && !awaits_release(first->conn, first->message, first->size) ? first->conn : NULL;
 }
 
 size_t output_order_take(struct conn *c, unsigned char *message)

@@ -160,6 +160,7 @@ uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes w
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
 int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body); /* a reply to this LOOKUP, ACCESS or OPEN */
+int cache_follows_release(const struct cache *k, const struct fuse_in_header *in);      /* an earlier one of its node is unanswered */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */

@@ -28,7 +28,8 @@ from mig.model import HeldLock
 
 CLOSING_S = 0.1
 """Seconds for which a non-blocking request retries when the conflicting file has just had a descriptor closed.  If that was the last
-one, its RELEASE arrives a moment later.
+one, its RELEASE arrives a moment later.  A relay orders the two itself (``mig/relay/output_order.c``),
+unless its kernel delays the RELEASE behind other background requests.
 """
 Answer = Callable[[int], None]
 Later = tuple[Callable[[], None], Callable[[], None]]
@@ -82,7 +83,7 @@ class LockTable:
                 return self._flocks.waiting(fh, pid, kind)
             others = [h for h, f in self._flocks.holders.items() if f.key == key and h != fh]
             if others and all(map(self._may_be_closed, others)):
-                return self._retry_briefly(now, lambda: True, CLOSING_S)
+                return self._retry_briefly(fh, now, lambda: True, CLOSING_S)
             raise
         self._closing.discard(fh)
         return None
@@ -99,7 +100,7 @@ class LockTable:
                 return self._records.waiting(a)
             passing = partial(self._records.passing, a, self._may_be_closed)
             if passing():
-                return self._retry_briefly(now, passing, timeouts.GOING() if self._guest.originals else CLOSING_S)
+                return self._retry_briefly(a.fh, now, passing, timeouts.GOING() if self._guest.originals else CLOSING_S)
             raise
         self._closing.discard(a.fh)
         return None
@@ -108,7 +109,13 @@ class LockTable:
         """Return whether the last descriptor of the open file ``fh`` may be closed, with its RELEASE still under way."""
         return fh in self._closing or ((f := self._handles.files.get(fh)) is not None and f.no_flush)
 
-    def _retry_briefly(self, now: Callable[[], None], passing: Callable[[], bool], seconds: float) -> Later:
+    def _stay_open(self, fh: int) -> None:
+        """Record that the flushed handles of the same file as ``fh`` have other descriptors, because no RELEASE has followed."""
+        with self._guest.lock:
+            key, files = self._handles.file(fh).key, self._handles.files
+            self._closing = {h for h in self._closing if (f := files.get(h)) is not None and f.key != key}
+
+    def _retry_briefly(self, fh: int, now: Callable[[], None], passing: Callable[[], bool], seconds: float) -> Later:
         """Return a call that retries ``now`` for up to ``seconds``, while ``passing`` says that the conflict is transient."""
         until = time.monotonic() + seconds
 
@@ -120,7 +127,7 @@ class LockTable:
                 except BlockingIOError:
                     if time.monotonic() < until and passing():
                         raise InterruptedError from None
-                    self._closing.clear()  # they have other descriptors
+                    self._stay_open(fh)
                     raise
 
         return again, lambda: None
@@ -171,7 +178,7 @@ class LockTable:
         with contextlib.suppress(OSError):  # the mount has ended
             while self.is_closing(node, body):
                 if time.monotonic() > until:
-                    self._closing.clear()  # they have other descriptors
+                    self._stay_open(self._request(node, body).fh)
                     break
                 time.sleep(0.002)
         then()
