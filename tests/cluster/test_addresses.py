@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import time
 from collections.abc import Callable
 
@@ -72,6 +73,22 @@ def test_a_guest_goes_on_when_its_host_and_its_home_get_another_address(own_lab:
         assert guest.end() == 0
     text = lab.path("n1", "/tmp/readdressed").read_text()
     assert text.split() == ["away", "n2-moved", "n1-moved", "n2-moved", "onward", "home"]
+
+
+@pytest.mark.thorough
+def test_a_guest_moves_on_as_soon_as_its_host_has_another_address(own_lab: OwnLab) -> None:
+    """Its connections have resumed before omdiscd restarts, so its keeper has not polled the new address yet."""
+    lab = own_lab()
+    let_addresses_change(lab)
+    with servant(lab) as guest:
+        guest.move("n2")
+        lab.signal("n2", daemon := lab.daemon_pid("n2"), signal.SIGSTOP)
+        new = readdress(lab, "n2", 77)
+        assert guest.ask("1") == 1
+        lab.signal("n2", daemon, signal.SIGCONT)
+        is_seen(lab, "n2", new, by="n1")
+        migrate(lab, guest.pid, "n3", mode="post-copy")
+        assert guest.end() == 0
 
 
 @pytest.mark.long

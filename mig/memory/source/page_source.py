@@ -39,8 +39,8 @@ class PageSource:
     def __init__(self, addr: str, node: int = 0) -> None:
         """Start the helper on ``addr``; blocks briefly. ``node`` is this node's ID, by which address changes are followed."""
         self.token = os.urandom(32)
-        self.addr, self.node = addr, node
-        self._listener = listening.open_at(addr, backlog=16)
+        self.addr, self.node = links.addresses().of(node) or addr, node  # the caller's may be seconds old
+        self._listener = listening.open_at(self.addr, backlog=16)
         self.port = int(self._listener.getsockname()[1])
         self._layout: Layout | FromDisk | None = None
         self._saved: dict[int, dict[int, bytes]] = {}
