@@ -34,5 +34,7 @@ if [ $failed = 1 ] && [ -n "$again" ] && [ "$(echo "$again" | wc -l)" -le 5 ]; t
         printf '\nFAILED under load, passed alone (look for a race in the test or in what it tests):\n%s\n' "$again"
     fi
 fi
+# last, because CI systems keep only the end of a long log
+[ -z "$again" ] || { printf '\nThe failures in short:\n'; head -n 60 "$MIG_TEST_HEAP/errors"; }
 clean
 exit $failed

@@ -76,12 +76,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_collectreport(report: pytest.CollectReport) -> None:
     if report.failed:
-        sharing.note_failure(report.nodeid)
+        sharing.note_failure(report)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed:
-        sharing.note_failure(report.nodeid)
+        sharing.note_failure(report)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -436,6 +436,8 @@ def own_lab(request: pytest.FixtureRequest) -> Iterator[Callable[..., LabUnderTe
 
     yield make
     for m in made:
+        if FAILED in request.node.stash:
+            m.print_logs()
         m.down()
     for name in names[len(made) :]:
         subprocess.run([MOSLAB, "--lab", name, "down"], check=True)

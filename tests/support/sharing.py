@@ -55,11 +55,14 @@ def _mine(session: pytest.Session, taken: Path) -> Iterator[pytest.Item]:
         yield from tests
 
 
-def note_failure(test: str) -> None:
-    """Tell ``tests/all.sh`` which test to run again as a diagnosis."""
+def note_failure(report: pytest.TestReport | pytest.CollectReport) -> None:
+    """Tell ``tests/all.sh`` which test to run again as a diagnosis, and how it has failed."""
     if heap():
         with Path(heap(), "failed").open("a") as f:
-            f.write(f"{test}\n")
+            f.write(f"{report.nodeid}\n")
+        lines = [line[:300] for line in report.longreprtext.splitlines() if line.startswith((">", "E "))]
+        with Path(heap(), "errors").open("a") as f:
+            f.write("\n".join([report.nodeid, *lines[:4], *lines[4:][-4:], ""]))
 
 
 def run(session: pytest.Session) -> bool | None:
