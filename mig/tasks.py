@@ -49,6 +49,18 @@ async def paced(interval: float) -> AsyncIterator[None]:
         await beat(interval)
 
 
+async def wait_for(work: Awaitable[A], timeout: float | None) -> A:
+    """Like ``asyncio.wait_for``, which in Python 3.11 loses the caller's cancellation if ``work`` completes at the same time."""
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
+    try:
+        return await asyncio.wait_for(work, timeout)  # noqa: TID251
+    finally:
+        if task.cancelling() > cancellations:
+            raise asyncio.CancelledError
+
+
 async def poll(condition: Callable[[], object], interval: float, event: asyncio.Event | None = None) -> None:
     """Wait until ``condition`` holds at a :func:`beat`, or until ``event`` is set, which it is afterwards. Raises what ``condition`` does.
 

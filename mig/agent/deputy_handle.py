@@ -27,6 +27,7 @@ from mig.messages.children import ChildSignal
 from mig.migration import robust_locks, starter
 from mig.model import ProcessId
 from mig.network import sockets
+from mig.tasks import wait_for
 
 if TYPE_CHECKING:
     from mig.agent.move.home_source import HomeSource
@@ -244,7 +245,7 @@ class DeputyHandle:
         if self._deputy is not None:
             self._deputy.end(status)
             try:
-                await asyncio.wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
+                await wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
             except TimeoutError:
                 log.warning("the deputy does not exit with status %#x, and is killed", status)
                 with contextlib.suppress(ProcessLookupError):

@@ -20,6 +20,7 @@ from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs
 from mig.messages.children import Origin
 from mig.model import ProcessId
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -228,7 +229,7 @@ class DeputyLink:
     async def run_spawner(self, program: int, new_link: int) -> None:
         """Have the deputy fork and execute ``program`` with ``new_link`` as its standard input. Raises ``OSError`` and ``TimeoutError``."""
         while not self._all_sent.is_set():
-            await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY())
+            await wait_for(self._all_sent.wait(), timeouts.DEPUTY())
         self._sock.send(link.spawn_packet())
         for fd in (program, new_link):
             socket.send_fds(self._sock, [b"-"], [fd])
@@ -245,13 +246,13 @@ class DeputyLink:
         self._reached[number] = answer
         try:
             while not self._all_sent.is_set():
-                await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY_REACHES())
+                await wait_for(self._all_sent.wait(), timeouts.DEPUTY_REACHES())
             if isinstance(to, bytes):
                 self._sock.send(link.abstract_packet(kind, number, to))
             else:
                 self._sock.send(link.connect_packet(kind, number))
                 socket.send_fds(self._sock, [b"U"], [to])
-            return await asyncio.wait_for(answer, timeouts.DEPUTY_REACHES())
+            return await wait_for(answer, timeouts.DEPUTY_REACHES())
         finally:
             del self._reached[number]
 

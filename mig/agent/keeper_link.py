@@ -14,6 +14,7 @@ from mig.messages import home, semaphores
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
+from mig.tasks import wait_for
 from mig.trust import links
 
 INPUT = (home.Signal, ChildSignal, home.Datagram, semaphores.Exchanged, semaphores.Woken)
@@ -75,7 +76,7 @@ class KeeperLink:
             self._looked = asyncio.get_running_loop().create_future()
             await self.send(home.Look())
         try:
-            return home.Looked.from_map(await asyncio.wait_for(asyncio.shield(self._looked), timeouts.FACTS())).facts
+            return home.Looked.from_map(await wait_for(asyncio.shield(self._looked), timeouts.FACTS())).facts
         except TimeoutError:
             return {}
 

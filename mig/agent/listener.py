@@ -14,7 +14,7 @@ from collections.abc import Callable
 from mig import timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.messages.home import Hello
-from mig.tasks import Tasks
+from mig.tasks import Tasks, wait_for
 from mig.trust import links, listening
 from mig.trust.rejected_peers import Strangers
 
@@ -82,7 +82,7 @@ class KeeperListener:
             self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             return
         try:
-            hello = Hello.from_map(await asyncio.wait_for(wire.arecv(s), timeouts.GREETING()))
+            hello = Hello.from_map(await wait_for(wire.arecv(s), timeouts.GREETING()))
             epoch = hello.epoch
             if not hmac.compare_digest(hello.token, self.token):
                 raise wire.WireError("wrong token")
@@ -108,7 +108,7 @@ class KeeperListener:
     async def wait_for(self, epoch: int, ids: list[int]) -> None:
         """Wait until the keeper and the channels ``ids`` of ``epoch`` have connected; raises ``TimeoutError``."""
         async with self._arrived:
-            await asyncio.wait_for(
+            await wait_for(
                 self._arrived.wait_for(lambda: epoch in self._keepers and all((epoch, i) in self._channels for i in ids)),
                 timeouts.CHANNELS(),
             )

@@ -18,6 +18,7 @@ from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, 
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
 from mig.model import NodeInfo
+from mig.tasks import wait_for
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ class AgentLink:
             return
         if isinstance(m, (Exit, Lost)):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
+                await wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
 
     async def ask(self, question: Message, answer: type[M]) -> M:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""
@@ -67,14 +68,14 @@ class AgentLink:
         self._answers[answer.op] = f
         await self.tell(question)
         try:
-            return answer.from_map(await asyncio.wait_for(f, timeouts.AGENT()))
+            return answer.from_map(await wait_for(f, timeouts.AGENT()))
         finally:
             self._answers.pop(answer.op, None)
 
     async def talk(self, question: Message, answer: type[M]) -> M:
         """Send a request and read the next message as its reply. No other task may be reading."""
         await wire.asend(self.sock, **question.to_map())
-        return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), timeouts.AGENT()))
+        return answer.from_map(await wait_for(wire.arecv(self.sock), timeouts.AGENT()))
 
     async def refused(self, img_dir: str | os.PathLike[str], *, stores: bool = False) -> list[str]:
         """Return the files and sockets in these images that the guest has no right to open at home. No other task may be reading.

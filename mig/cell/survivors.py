@@ -21,6 +21,7 @@ from mig.deputy.duplicates import WINDOW_S, DuplicateFilter
 from mig.kernel import procfs
 from mig.messages import home
 from mig.messages.children import Origin
+from mig.tasks import wait_for
 
 _GRACE_S = 0.05
 """Seconds in which processes that die together with the root, of one Ctrl-C for example, may exit without counting as survivors."""
@@ -95,7 +96,7 @@ class Survivors:
         loop.add_reader(fd, exited.set)
         try:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(exited.wait(), _CHECK_S)
+                await wait_for(exited.wait(), _CHECK_S)
         finally:
             loop.remove_reader(fd)
             os.close(fd)

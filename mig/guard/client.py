@@ -10,6 +10,7 @@ from typing import Self
 from mig import timeouts, wire
 from mig.messages.message import M, Message
 from mig.model import NodeInfo
+from mig.tasks import wait_for
 from mig.trust import links
 
 SILENT = (OSError, EOFError, TimeoutError, TypeError)
@@ -50,7 +51,7 @@ class Connection:
         loop, something = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._conn, something.set)
         try:
-            await asyncio.wait_for(something.wait(), seconds)
+            await wait_for(something.wait(), seconds)
         except TimeoutError:
             return None
         finally:

@@ -34,6 +34,7 @@ from mig.messages.migration import (
     Running,
 )
 from mig.model import NodeInfo
+from mig.tasks import wait_for
 from mig.trust import links
 
 M = TypeVar("M", bound=Message)
@@ -244,7 +245,7 @@ class Destination:
         s = await self._connect()
         try:
             await wire.asend(s, **question.to_map())
-            return await asyncio.wait_for(wire.arecv(s), timeouts.VERDICT(self.node.patience))
+            return await wait_for(wire.arecv(s), timeouts.VERDICT(self.node.patience))
         finally:
             s.close()
 
@@ -265,7 +266,7 @@ class Destination:
             return
         try:
             await wire.asend(self.sock, **Abort().to_map())
-            while (await asyncio.wait_for(wire.arecv(self.sock), timeouts.ABORTED(self.node.patience))).get("op") != Aborted.op:
+            while (await wait_for(wire.arecv(self.sock), timeouts.ABORTED(self.node.patience))).get("op") != Aborted.op:
                 pass  # an answer to an earlier step was still on its way
         except (OSError, EOFError, TimeoutError):
             pass  # it sees the end of the connection, which means abort as well

@@ -21,6 +21,7 @@ from mig.migration import machine as m
 from mig.model import MoveResult
 from mig.os_errors import explain_exception
 from mig.records import record
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -155,7 +156,7 @@ class Runner:
                 self.progress("go")
                 began = time.monotonic()
                 try:
-                    await asyncio.wait_for(self.actions.send_go(), timeouts.GO())
+                    await wait_for(self.actions.send_go(), timeouts.GO())
                     self.result.spent["go"] = time.monotonic() - began
                 except Exception as e:  # GO may have arrived, so only the destination knows the outcome
                     if not isinstance(e, (OSError, EOFError, MigError)):
@@ -189,7 +190,7 @@ class Runner:
             if step is m.Step.PRECOPY:
                 await self._await_precopy(self._step, limit)
             else:
-                await asyncio.wait_for(self._step, limit)
+                await wait_for(self._step, limit)
         except asyncio.CancelledError:
             if not self._cancel:
                 raise

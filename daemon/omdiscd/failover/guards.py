@@ -26,7 +26,7 @@ from mig.messages import nodes
 from mig.messages.keeper_orders import End
 from mig.messages.message import Message, read
 from mig.model import NodeInfo
-from mig.tasks import Tasks, lasting
+from mig.tasks import Tasks, lasting, wait_for
 from mig.trust.store import Peer
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -114,7 +114,7 @@ class Guards:
             line = self._lease_conns.get(kept.name)
             if then.free and line is not None and line.fileno() >= 0:
                 with contextlib.suppress(OSError, TimeoutError):
-                    await asyncio.wait_for(wire.asend(line, **nodes.Permit(ok=True, free=True).to_map()), MARGIN_S)
+                    await wait_for(wire.asend(line, **nodes.Permit(ok=True, free=True).to_map()), MARGIN_S)
 
     def _refusals(self, wish: nodes.WouldGuard, peer: Peer) -> list[str]:
         """Return the reasons why this node refuses to guard a job. They include the access rules for guests."""

@@ -26,7 +26,7 @@ from mig.memory.modes import LEAVING
 from mig.messages.control import Gone
 from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.model import GuestState, NodeInfo
-from mig.tasks import Tasks
+from mig.tasks import Tasks, wait_for
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.moves.mover import Mover
@@ -141,7 +141,7 @@ class Evictor:
             while True:
                 self._poll()
                 with contextlib.suppress(TimeoutError):  # an arrival or an eviction request sets the event
-                    await asyncio.wait_for(self._wake.wait(), POLL_S if self.here() else None)
+                    await wait_for(self._wake.wait(), POLL_S if self.here() else None)
                 self._wake.clear()
         finally:
             self._tasks.cancel()
@@ -290,7 +290,7 @@ class Evictor:
         with contextlib.suppress(OSError):
             i, answers = await k.order(Shelve() if on else Unshelve())
             try:
-                await asyncio.wait_for(answers.get(), timeouts.SHELVED())
+                await wait_for(answers.get(), timeouts.SHELVED())
             except TimeoutError:
                 log.warning("the keeper %s does not answer", k.path.stem)
             finally:

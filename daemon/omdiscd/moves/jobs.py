@@ -22,7 +22,7 @@ from mig.kernel.cgroup import Cgroup
 from mig.migration import starter
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import record
-from mig.tasks import beat
+from mig.tasks import beat, wait_for
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
@@ -268,7 +268,7 @@ async def _release(link: socket.socket) -> bool:
 
 async def _expect(reader: asyncio.StreamReader, letter: bytes, timeout: float) -> None:
     try:
-        line = await asyncio.wait_for(reader.readline(), timeout)
+        line = await wait_for(reader.readline(), timeout)
     except TimeoutError:
         raise CannotMove("the job did not call exec in time; it stays at home") from None
     if line[:1] != letter:

@@ -16,6 +16,7 @@ from mig.errors import CannotMove, NotPermitted
 from mig.messages.control import Gone, Left, Opened
 from mig.model import NodeInfo
 from mig.records import record
+from mig.tasks import wait_for
 from omdiscd.events import Events
 from omdiscd.moves.admission import is_named
 from omdiscd.moves.evict import ADMINISTRATOR, Evictor
@@ -131,7 +132,7 @@ class AdminOrders:
                 if time.monotonic() >= deadline and self._only_small_guests_remain():
                     break
                 try:
-                    report = await asyncio.wait_for(news.get(), _POLL_S)
+                    report = await wait_for(news.get(), _POLL_S)
                 except TimeoutError:
                     continue
                 was_frozen = frozen.pop(report["here"], None) is not None

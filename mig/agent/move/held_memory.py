@@ -23,6 +23,7 @@ from mig.kernel import cgroup, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.model import ProcessId
+from mig.tasks import wait_for
 
 if TYPE_CHECKING:
     from mig.agent.deputy_link import DeputyLink
@@ -119,7 +120,7 @@ async def release(holder: int, deputy: DeputyLink | None) -> None:
     loop.add_reader(fd, gone.set)
     try:
         signal.pidfd_send_signal(fd, signal.SIGKILL)
-        await asyncio.wait_for(gone.wait(), timeouts.HOLDER_ENDED())
+        await wait_for(gone.wait(), timeouts.HOLDER_ENDED())
     except (ProcessLookupError, TimeoutError):
         pass
     finally:

@@ -18,7 +18,7 @@ from mig import standby
 from mig.homefs.guest import Key
 from mig.kernel import fanotify, fifo_openers, inotify, libc, openers, procfs
 from mig.process_names import NAMES
-from mig.tasks import Tasks, lasting
+from mig.tasks import Tasks, lasting, wait_for
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class FifoPeers:
         pause = POLL_S[0]
         while True:
             try:
-                await asyncio.wait_for(self._added.wait(), pause if self._pipes else None)
+                await wait_for(self._added.wait(), pause if self._pipes else None)
                 pause = POLL_S[0]
             except TimeoutError:
                 pause = min(2 * pause, POLL_S[1])

@@ -15,6 +15,7 @@ from mig.homefs.guest import Guest
 from mig.messages import file_server as f
 from mig.messages.message import M, Message, read
 from mig.sandbox.view import View
+from mig.tasks import wait_for
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -144,7 +145,7 @@ class FileServerLink:
                     raise TimeoutError("the guest's file server does not answer")
             self._exchange = asyncio.create_task(self._question(question))
             self._exchange.add_done_callback(lambda t: t.cancelled() or t.exception())
-            m = await asyncio.wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
+            m = await wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
         if failed := read(m, f.Failed):
             raise MigError.from_wire(failed.error)
         return answer.from_map(m)
@@ -180,7 +181,7 @@ class FileServerLink:
         self.proc.terminate()
         if self.proc.returncode is None:  # it has not yet exited on the EOF of its control socket
             try:
-                await asyncio.wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
+                await wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
             except TimeoutError:
                 self.proc.kill()
             self.proc.wait()

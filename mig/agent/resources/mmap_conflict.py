@@ -28,7 +28,7 @@ from mig.messages.file_server import Gone, LetGo
 from mig.messages.home import Answer, Caller, Dying, Mapped, Notice, Offer, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
-from mig.tasks import Tasks
+from mig.tasks import Tasks, wait_for
 
 log = logging.getLogger(__name__)
 
@@ -132,7 +132,7 @@ class ConflictResolver:
         if self._offers:
             offer = Offer(id=next(self._numbers), number=m.number, kind=m.kind)
             with contextlib.suppress(TimeoutError):
-                done = await asyncio.wait_for(self._ask(offer), timeouts.FACTS())
+                done = await wait_for(self._ask(offer), timeouts.FACTS())
         await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=done).to_map())
 
     async def _ask_caller(self, files: FileServerLink, m: fileserver_queries.Caller) -> None:
@@ -143,7 +143,7 @@ class ConflictResolver:
             size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what == RENAMED else None
             question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path)
             with contextlib.suppress(TimeoutError):
-                on = await asyncio.wait_for(self._ask(question), timeouts.FACTS() if self._guest.life.is_busy else None)
+                on = await wait_for(self._ask(question), timeouts.FACTS() if self._guest.life.is_busy else None)
         comes = on and m.what in COMES_HOME
         first = comes and not self._is_coming
         self._is_coming = self._is_coming or comes
@@ -161,7 +161,7 @@ class ConflictResolver:
         """Send a query of :mod:`mig.agent.resources.closed_locks`. The answer is no during a move, and from an older keeper."""
         with contextlib.suppress(TimeoutError):
             question = Caller(id=next(self._numbers), what=what, tid=0, ino=index, size=links)
-            return not self._guest.life.is_busy and await asyncio.wait_for(self._ask(question), timeouts.FACTS())
+            return not self._guest.life.is_busy and await wait_for(self._ask(question), timeouts.FACTS())
         return False
 
     async def recall(self, reason: str) -> None:
@@ -181,7 +181,7 @@ class ConflictResolver:
         dies = False
         if self._can_ask:
             with contextlib.suppress(TimeoutError):
-                dies = await asyncio.wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
+                dies = await wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
         await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=dies).to_map())
 
     async def _on_missing_file(self, files: FileServerLink, m: fileserver_queries.Lacks) -> None:
@@ -227,11 +227,11 @@ class ConflictResolver:
         """
         if self._guest.life.is_moving and (order := self._order()) is not None and order.copy_may_run:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._guest.until(lambda life: not life.is_moving), timeouts.FACTS())
+                await wait_for(self._guest.until(lambda life: not life.is_moving), timeouts.FACTS())
 
     async def _has_mapped(self, ino: int, name: str, *, sleeps: bool) -> bool:
         try:
-            return await asyncio.wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name, sleeps=sleeps)), timeouts.FACTS())
+            return await wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name, sleeps=sleeps)), timeouts.FACTS())
         except TimeoutError:
             return True  # a thread that holds the mmap lock waits for one that waits for us
 

@@ -34,6 +34,7 @@ from mig.messages.children import ChildSignal, Origin, Process
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
 from mig.os_errors import failure
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -137,7 +138,7 @@ class Parts:
         """Return the outcome, or None if the guest was lost before it was known."""
         g = self._guest
         with contextlib.suppress(TimeoutError):  # a guest may ask for a split as soon as it runs, before its own move is concluded
-            await asyncio.wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
+            await wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
         if g.life.is_busy:
             return _refusal(CannotMove(f"its guest {g.name} is being moved", hint="wait for the current move to finish"))
         g.post(MoveAdvanced(Move.RUNNING))
@@ -178,7 +179,7 @@ class Parts:
         self._reports = asyncio.Queue()
         await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run))
         try:
-            answer = await asyncio.wait_for(self._next_report(), timeouts.AGENT())
+            answer = await wait_for(self._next_report(), timeouts.AGENT())
         except TimeoutError:
             raise CannotMove(what, reasons=[f"{g.row.where} does not respond, or runs an older version"], hint=whole) from None
         if not isinstance(answer, split.Part):

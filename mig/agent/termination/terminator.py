@@ -18,6 +18,7 @@ from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
 from mig.agent.termination.exit_report import ExitReport
 from mig.messages import home
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +95,7 @@ class Terminator:
             await self._deputy.kill_members()
         await self._end_deputy(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # the caller of a move in progress gets its answer
-            await asyncio.wait_for(g.until(lambda life: not life.is_moving), timeouts.OUTPUT())
+            await wait_for(g.until(lambda life: not life.is_moving), timeouts.OUTPUT())
         g.post(Finished())
 
     def kill_guest(self) -> None:

@@ -40,6 +40,7 @@ from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
 from mig.messages.message import Message
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +85,7 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
 async def follow_renames(guest: Guest, paths: list[str]) -> None:
     """Look up the directories that home has moved to ``paths``. The wait is bounded, because a reply may depend on the caller."""
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", paths), timeouts.DROPPED())
+        await wait_for(asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", paths), timeouts.DROPPED())
 
 
 async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:

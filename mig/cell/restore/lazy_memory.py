@@ -16,6 +16,7 @@ from mig.memory.pager.link import PagerLink
 from mig.messages.migration import MemorySource
 from mig.messages.pager import All
 from mig.model import GuestState
+from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +106,7 @@ class LazyMemory:
         """Wait up to ``timeout`` seconds (0: forever) for all pages to be installed, and return whether they are."""
         if self._pager is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._pager.arrived.wait(), timeout or None)
+                await wait_for(self._pager.arrived.wait(), timeout or None)
         return self.done
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from mig.kernel import libc, procfs
 from mig.messages import pager
 from mig.messages.message import Message, read
 from mig.messages.migration import MemorySource
-from mig.tasks import Tasks
+from mig.tasks import Tasks, wait_for
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class PagerLink:
             whole = self.whole.is_set()
             adopt = pager.Adopt(guardian=guardian, log=self._log, processes=self._processes, pushing=self._pushing, whole=whole)
             await wire.asend(self._sock, **dataclasses.replace(self._first, adopt=adopt).to_map())
-            answer = await asyncio.wait_for(wire.arecv(self._sock), timeouts.PAGER())
+            answer = await wait_for(wire.arecv(self._sock), timeouts.PAGER())
             if read(answer, pager.Connected) or await _stays(guardian) or not any(map(_lives, old)):
                 break
             self._process.wait()  # that fd holder died too; another has the same descriptors
@@ -131,7 +131,7 @@ class PagerLink:
     async def restored(self) -> None:
         """Wait until the pager has every process's userfaultfd, which is shortly after the restore completes."""
         if not self._restored.is_set():
-            await asyncio.wait_for(self._restored.wait(), timeouts.PAGER_READY())
+            await wait_for(self._restored.wait(), timeouts.PAGER_READY())
 
     async def push(self) -> None:
         """Request all remaining memory, because the guest is running now."""
