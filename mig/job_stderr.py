@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import logging
 import os
 import select
@@ -42,8 +41,9 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
         while lines and parent > 1 and (its := procfs.stat(parent)).start <= start and set(procfs.status(parent).uids) == {uid}:
             try:
                 with pidfd.borrowed(parent, 2) as ours:
-                    # A program that has closed its standard error may have a database or a connection under that number.
-                    is_output = os.isatty(ours) or fcntl.fcntl(ours, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
+                    # A program that has closed its standard error may have a data file or a connection under that number.
+                    theirs = procfs.descriptor(parent, 2)
+                    is_output = os.isatty(ours) or (theirs.flags & os.O_ACCMODE == os.O_WRONLY and not theirs.cloexec)
                     is_users = os.stat(f"/proc/{parent}/fd").st_uid == uid  # else it is not dumpable, and its files are not the user's
                     if is_output and is_users and (into_files or not stat.S_ISREG(os.fstat(ours).st_mode)):
                         lines = _write(ours, what, lines)
