@@ -80,8 +80,10 @@ class Targets:
         if n.id == self.me().id:
             return []
         out = []
-        if n.state != "alive":
-            out.append(f"{n.name} is {n.state}: silent for {n.age_s:.0f} s" if n.state != "left" else f"{n.name} has left the pool")
+        if n.state == "left":
+            out.append(f"{n.name} has left the pool")
+        elif n.state != "alive":
+            out.append(f"{n.name} is {n.state}: silent for {n.age_s:.0f} s; check its omdiscd and network, or choose another node")
         if not n.accepting:
             out.append(f"{n.name} does not accept guests: {n.why_not or 'blocked'}")
         if not restores(n):
