@@ -39,7 +39,7 @@ def keys() -> int:
 def size() -> int:
     def show(*_: object) -> None:
         columns, rows = os.get_terminal_size(0)
-        print(f"size {rows}x{columns}", flush=True)
+        os.write(1, f"size {rows}x{columns}\n".encode())  # print() is not reentrant
 
     signal.signal(signal.SIGWINCH, show)
     signal.signal(signal.SIGCONT, show)
