@@ -40,17 +40,21 @@ class ControlSocket:
         self._unsent: deque[Event] = deque(maxlen=_BACKLOG)
         self._tasks = Tasks()
         self._locks: dict[socket.socket, asyncio.Lock] = {}
+        self._inode: int | None = None
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
     def listen(self) -> None:
         """Bind the socket, replacing a stale one. Only root may connect, and waits until :meth:`start`."""
-        self.path.unlink(missing_ok=True)
+        fresh = self.path.with_suffix(".new")  # omdiscd removes a socket that refuses connections, as one does before listen(2)
+        fresh.unlink(missing_ok=True)
         old = os.umask(0o077)
         try:
-            self._listener.bind(str(self.path))
+            self._listener.bind(str(fresh))
         finally:
             os.umask(old)
         self._listener.listen(8)
+        self._inode = fresh.stat().st_ino
+        fresh.replace(self.path)
 
     def start(self) -> None:
         """Start serving clients, after calling :meth:`listen` if that is not done."""
@@ -130,8 +134,11 @@ class ControlSocket:
             await self._send(s, words)
 
     def close(self) -> None:
-        """Stop serving and remove the socket."""
-        self.path.unlink(missing_ok=True)
+        """Stop serving and remove the socket, unless its name is another's: an aborted move and its retry have the same."""
+        with contextlib.suppress(FileNotFoundError):
+            if self.path.stat().st_ino == self._inode:
+                self.path.unlink()
+        self._inode = None
         self._tasks.cancel()
         for s in list(self._locks):
             with contextlib.suppress(OSError):

@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 SCAN = 0.5
 """Seconds between scans of the socket directories."""
 _STALE = 0.4
-"""Seconds after which a socket without a listener is removed, because its owner was killed. A new socket lacks one only for
-microseconds.
+"""Seconds after which a socket without a listener is removed, because its owner was killed. The new socket of an older version
+lacks one for a moment.
 """
 
 
