@@ -233,7 +233,7 @@ DEPUTY = Work(5.0)
 DEPUTY_REACHES = Work(10.0)
 """Timeout for the deputy to connect to a unix socket at home; that connect never blocks."""
 DEPUTY_ENDED = Work(10.0)
-"""Timeout for the deputy to exit with its guest's status. After it, the deputy is killed."""
+"""Timeout for the deputy to exit with its guest's status. After it, the deputy is continued if it is stopped, and else killed."""
 HOLDER_ENDED = Work(30.0)
 """Timeout for a killed process to free its memory."""
 POLLING = Work(1.0)

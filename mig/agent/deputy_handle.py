@@ -244,12 +244,16 @@ class DeputyHandle:
             await self.before_exit(status, False)
         if self._deputy is not None:
             self._deputy.end(status)
-            try:
-                await wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
-            except TimeoutError:
-                log.warning("the deputy does not exit with status %#x, and is killed", status)
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(self.pid, signal.SIGKILL)
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    await wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
+                    return
+                if status == signal.SIGKILL or not self.is_stopped():
+                    break
+                self._deputy.kill(signal.SIGCONT)  # the guest has exited before the SIGSTOP could reach it
+            log.warning("the deputy does not exit with status %#x, and is killed", status)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
         elif self._frozen is not None:
             self._frozen.kill()
             self._frozen.remove()
