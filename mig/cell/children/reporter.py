@@ -60,6 +60,7 @@ class ProcessReporter:
         self._ask_after = 0.0
         self._scanner, self._group_signals = Scanner(), GroupSignals()
         self._sent: dict[int, Process] = {}
+        self._to_repeat: set[int] = set()
         self._sent_cursor: tuple[int, int] | None = None
         self._host_pids: dict[int, int] = {}
         self._pidfds: dict[int, int] = {}
@@ -112,6 +113,10 @@ class ProcessReporter:
         """Report all processes now, however young."""
         await self._scan(everything=True)
 
+    def repeat(self, pid: int) -> None:
+        """Have the next scan that begins report process ``pid``, even if it has not changed."""
+        self._to_repeat.add(pid)
+
     # -- PID ranges ------------------------------------------------------------------------------------------------------------
 
     def _read_init(self) -> None:
@@ -158,23 +163,24 @@ class ProcessReporter:
             if own is None or is_held():
                 return False
             members = guest.pids()
+            repeated, self._to_repeat = self._to_repeat, set()
             # most guests have no children: spare them the thread
             if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid}:
                 found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
             else:
                 scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
                 found, has_young = scan.processes, scan.has_young
-                for pid in scan.stopped_again:  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
-                    self._sent.pop(pid, None)
+                repeated.update(scan.stopped_again)  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
             if is_held():
+                self._to_repeat |= repeated
                 return True
             now = {p.pid: p for p in found.values()}
             self._host_pids = {p.pid: here for here, p in found.items()}
             self._watch_exits(set(found))
             position = cursor.first, cursor.highest // _PID_STEP
-            has_changed = now != self._sent
+            has_changed = now != self._sent or not repeated.isdisjoint(now)
             if has_changed or self._overrun or position != self._sent_cursor:
-                changed = [p for p in now.values() if self._sent.get(p.pid) != p]
+                changed = [p for p in now.values() if self._sent.get(p.pid) != p or p.pid in repeated]
                 overrun, self._overrun, self._sent, self._sent_cursor = self._overrun, False, now, position
                 for batch in _batches(changed):
                     await tell(Processes(pids=list(now), changed=batch, first=cursor.first, highest=cursor.highest, overrun=overrun))
@@ -216,7 +222,7 @@ class ProcessReporter:
             return
         self._deliver(pid, self.find(pid), sig, sender, origin, lambda: self._kill({pid}, sig, origin))
         if sig in (signal.SIGSTOP, signal.SIGCONT):
-            self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
+            self.repeat(pid)  # home has guessed its state, and must be told even if that has not changed
 
     def _signal_rest_of_group(self, sig: int, origin: Origin | None) -> None:
         """Signal the members of the group in which the root has left, except the root. Reverse deputies pass it on to their parts."""
