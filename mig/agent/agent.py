@@ -327,7 +327,7 @@ class Agent:
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
-        k.delivers_origins = bool(m.origins)
+        k.delivers_origins, k.rescans = bool(m.origins), bool(m.rescans)
         self.moves.on_arrival(k.epoch, m.proxied)
         self.children.on_running(k.epoch)
         if not m.orders_output:

@@ -33,6 +33,8 @@ class KeeperLink:
         self._clock_ahead: int | None = None
         self.delivers_origins = False
         """See :attr:`mig.messages.home.Running.origins`."""
+        self.rescans = False
+        """See :attr:`mig.messages.home.Running.rescans`."""
         self.clock_offset = 0
         """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
 

@@ -108,6 +108,8 @@ class Keeper(RunningKeeper):
                     self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
+            case children.Rescan(pid=pid):
+                self.children.repeat(pid)
             case children.Pids() as pid_range:
                 if pid_range.first:
                     self.tracers.add_own(PidRange(pid_range.first, pid_range.last))

@@ -105,6 +105,13 @@ class Covered(Message, op="covered", by="the agent"):
 
 
 @record(frozen=True, kw_only=True)
+class Rescan(Message, op="rescan", by="the agent"):
+    """Scan again, and report process ``pid`` even if it has not changed."""
+
+    pid: int
+
+
+@record(frozen=True, kw_only=True)
 class Probed(Message, op="probed", by="the keeper"):
     """The guest has sent a signal to these PIDs, which are not in its cell."""
 
@@ -121,4 +128,4 @@ class ParentDeathSignal(Message, op="parent death signal", by="the keeper"):
 
 
 FROM_KEEPER = (AskPids, Processes, Probed, ParentDeathSignal)
-FROM_AGENT = (Pids, ChildSignal, Covered)
+FROM_AGENT = (Pids, ChildSignal, Covered, Rescan)

@@ -90,6 +90,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper keeps output to a pipe with other writers in order, or warns if it cannot."""
     origins: bool | None = None
     """Whether the keeper delivers a signal's ``origin``."""
+    rescans: bool | None = None
+    """Whether the keeper understands ``rescan``."""
 
 
 @record(frozen=True, kw_only=True)

@@ -30,7 +30,7 @@ from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
 from mig.kernel import libc
 from mig.messages import file_server, home, split
-from mig.messages.children import ChildSignal, Origin, Process
+from mig.messages.children import ChildSignal, Origin, Process, Rescan
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
 from mig.os_errors import failure
@@ -325,13 +325,19 @@ class Parts:
         def wake() -> None:
             self._children.forward(ChildSignal(pid=s.pid, sig=int(signal.SIGCONT)))
 
+        def rescan() -> bool:
+            if (k := self._keepers.current) is None or not k.rescans:
+                return False
+            self._keepers.send(Rescan(pid=s.pid))  # if the guest moves first, its next keeper reports all processes
+            return True
+
         def signal_part(sig: int, origin: Origin | None) -> None:
             s.signal(sig, checked(origin, self._guest.facts.uid))
 
         async def signal_group(sig: int, origin: Origin | None) -> None:
             await s.tell(home.Signal(sig=sig, group=True, origin=checked(origin, self._guest.facts.uid)))
 
-        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive)
+        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive, rescan)
         repeating = self._guest.tasks.spawn(self._repeat(s, relay))
         try:
             await relay.run()

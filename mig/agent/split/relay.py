@@ -20,7 +20,7 @@ from mig.tasks import Tasks
 
 _CHUNK = 65536
 _RESCAN_S = 2.0
-"""Seconds within which a scan reports that the reverse deputy has continued."""
+"""Seconds within which a keeper without ``rescan`` reports that the reverse deputy has continued."""
 _SENDER = struct.Struct("=iiI4xQ")
 """``struct sender``."""
 
@@ -30,14 +30,16 @@ class Relay:
 
     ``signal_part`` sends a signal to the part's first process, and ``signal_group`` to the others in its process group. ``wake`` sends
     SIGCONT to the reverse deputy, which cannot read its link while it is stopped. The outputs ``exclusive`` have no other writer.
+    ``rescan`` requests a new report about the reverse deputy, and returns False if the keeper cannot be asked.
     """
 
     def __init__(
         self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int, Origin | None], None],
         signal_group: Callable[[int, Origin | None], Awaitable[None]], wake: Callable[[], None], exclusive: Collection[int],
+        rescan: Callable[[], bool] = lambda: False,
     ) -> None:  # fmt: skip
         self._link, self._outputs, self._inputs, self._signal_part, self._wake = link, outputs, inputs, signal_part, wake
-        self._signal_group, self._exclusive = signal_group, exclusive
+        self._signal_group, self._exclusive, self._rescan = signal_group, exclusive, rescan
         self._answers: dict[int, asyncio.Queue[bytes]] = {i: asyncio.Queue() for i in (*outputs, *inputs)}
         self._taken = dict.fromkeys(outputs, 0)
         self._delivered = dict.fromkeys(outputs, 0)
@@ -156,7 +158,7 @@ class Relay:
         if sig == signal.SIGCONT:
             self._continues += 1
             self._is_stopped = False
-            if from_guest and self._last_scan is not None and self._last_scan.stopped:
+            if from_guest and self._last_scan is not None and self._last_scan.stopped and not self._rescan():
                 self._tasks.spawn(self._check_continued(self._last_scan, self._continues))
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
             self._forward(sig, origin)
