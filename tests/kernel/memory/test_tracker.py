@@ -94,8 +94,18 @@ def test_a_checkpoint_has_all_that_a_churning_process_held(guests: Guests, run: 
 def test_what_is_called_current_is_what_a_churning_process_holds(guests: Guests, run: Callable[..., Run], tmp_path: Path) -> None:
     g = run(guests.churn, "-m", 24, "-t", 3, "-f", tmp_path / "file")
     assert g.line().endswith(f"ready pid={g.pid}")
+
+    def steps() -> int:
+        return int(g.ask("count").rpartition("=")[2])
+
+    def wait_for_writes(call: int) -> None:
+        if call == 1:
+            before = steps()
+            until(lambda: steps() > before + 20, "it has written since the first scan")
+
     for turn in range(3):
         store = Store()
+        store.at_call = wait_for_writes
         tracker = WriteTracker([process(g.pid)], store, Policy(max_rounds=turn + 1, to_the_end=True))
         try:
             sent = tracker.rounds()
