@@ -13,8 +13,9 @@ pytestmark = pytest.mark.thorough
 
 BLOCK = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])"
 SENDER = """
-def send_in_gap(pid, target):
-    select.select([os.pidfd_open(pid)], [], [])
+original = os.pidfd_open({})  # after the move, this PID is the deputy's
+def send_in_gap(target):
+    select.select([original], [], [])
     ctypes.CDLL(None).kill(target, int(signal.SIGUSR1))
 """
 
@@ -23,7 +24,7 @@ def check(lab: Any, s: Servant, guest: int, pid: int, ask: str) -> None:
     def is_told() -> bool:
         return any(f"SIGUSR1 may have missed its process {pid}" in e.get("error", "") for e in lab.events("n1", kind="error", pid=guest))
 
-    lab.wait_for(lambda: is_told() or s.ask(ask), "the signal arrives or is reported", timeout=10)
+    lab.wait_for(lambda: is_told() or s.ask(ask), "the signal arrives or is reported")
 
 
 @pytest.mark.parametrize("to_group", [False, True])
@@ -31,8 +32,8 @@ def test_at_a_first_move(lab: Any, to_group: bool) -> None:
     with servant(lab) as s, servant(lab) as user:
         s.do((GUESTS / "splittable.py").read_text() + BLOCK)
         pid = s.ask("start()")
-        user.do(SENDER)
-        user.begin(f"send_in_gap({pid}, {-s.ask('os.getpgid(0)') if to_group else pid})")
+        user.do(SENDER.format(pid))
+        user.begin(f"send_in_gap({-s.ask('os.getpgid(0)') if to_group else pid})")
         s.move("n2")
         user.answer()
         check(lab, s, s.pid, pid, f"ask({pid}, 'len(signal.sigpending())')")
@@ -43,8 +44,8 @@ def test_at_a_split(lab: Any) -> None:
         s.do(BLOCK)
         part = child(lab, s, "CHILDREN.clear(); grandchild = start()")
         wait_until_listed(lab, pid := s.ask(f"ask({part}, 'grandchild')"))
-        user.do(SENDER)
-        user.begin(f"send_in_gap({pid}, {pid})")
+        user.do(SENDER.format(pid))
+        user.begin(f"send_in_gap({pid})")
         migrate(lab, part, "n3")
         user.answer()
         check(lab, s, part, pid, f"ask({part}, 'ask({pid}, \"len(signal.sigpending())\")')")
