@@ -18,7 +18,8 @@ def test_a_reading_is_an_event_and_a_missed_limit_a_warning(lab: Any) -> None:
         s.do(f"import resource; resource.setrlimit(resource.RLIMIT_CPU, (2, 2))\n{WORK}")
         s.move("n2")
         s.do(WORK)
-        lab.wait_for(lambda: lab.events("n1", kind="limits", pid=s.pid), "the limit is reported", timeout=10)
+        lab.wait_for(lambda: lab.events("n1", kind="limits", pid=s.pid), "the limit is reported")
+        s.do("time.process_time()")  # the keeper starts counting while the guest runs, and only that event shows that it has
         assert s.end() == 0 and "ulimit -t" in (said := s.last_words()) and said.count("\n") == 1
         assert len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
 

@@ -49,6 +49,6 @@ def test_a_request_after_the_parents_exit_is_reported(lab: Any) -> None:
     lab.signal("n1", shell, signal.SIGKILL)
     lab.wait_for(lambda: not lab.alive("n1", shell), "its parent has exited")
     lab.signal("n1", pid, signal.SIGUSR1)
-    lab.wait_for(lambda: lab.events("n1", kind="error", pid=pid), "its user is told", timeout=10)
+    lab.wait_for(lambda: lab.events("n1", kind="error", pid=pid), "its user is told")
     lab.signal("n1", pid, signal.SIGUSR1)
     lab.wait_for(lambda: "PR_SET_PDEATHSIG" in lab.output("n1", shell), "it exits with a warning")
