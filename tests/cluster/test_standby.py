@@ -29,6 +29,7 @@ def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabUnderTest]:
     made = LabUnderTest(make_name(), "--set", "standby_s=600")
     made.user = USER
     try:
+        made.let_move(False)
         share(made, tmp_path_factory.mktemp("disk"), "n1")  # a disk, unlike the node's overlay, reuses inode numbers
         yield made
     finally:
