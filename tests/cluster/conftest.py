@@ -97,9 +97,12 @@ class LabUnderTest:
         """The rows of ``mosps -a --json``."""
         return [mosps.row(g) for g in self.ask(node, "guests", all=True)["guests"]]
 
-    def events(self, node: str, **wanted: Any) -> list[dict[str, Any]]:
-        """Those of ``mosctl events`` that have all these values, the latest last."""
-        return [e for e in self.ask(node, "events")["events"] if all(e.get(k) == v for k, v in wanted.items())]
+    def events(self, node: str, *, after: float = 0.0, **wanted: Any) -> list[dict[str, Any]]:
+        """Those of ``mosctl events`` that have all these values and are later than the wall time ``after``, the latest last.
+
+        A shared lab has those of earlier tests, and drops the oldest, so their number does not tell which are new.
+        """
+        return [e for e in self.ask(node, "events")["events"] if e["t"] > after and all(e.get(k) == v for k, v in wanted.items())]
 
     def daemon_pid(self, node: str) -> int:
         """Of the node's omdiscd, as the node sees it; 0 when it does not run."""

@@ -117,22 +117,22 @@ def test_make_with_mosrun_as_its_compiler(lab: Any) -> None:
     (work / "main.c").write_text(f'{declared}\n#include <stdio.h>\nint main(void) {{ printf("%d\\n", {calls}); return 0; }}\n')
     objects = "main.o " + " ".join(f"f{i}.o" for i in range(6))
     (work / "Makefile").write_text(f"sum: {objects}\n\tcc -o $@ {objects}\n")
-    before = len(events(lab, "move"))
+    began = time.time()
     done = lab.run("n1", 'cd /tmp/project && make -j6 CC="mosrun -b cc" && ./sum', 1000)
     assert done.returncode == 0, done.stdout + done.stderr
     plain = lab.run("n1", "cd /tmp/project && rm *.o sum && make -s && ./sum", 1000, check=True)
     assert done.stdout.splitlines()[-1] == plain.stdout.splitlines()[-1]
-    targets = {e["to"] for e in events(lab, "move")[before:] if e["outcome"] == "arrived"}
+    targets = {e["to"] for e in lab.events("n1", kind="move", after=began) if e["outcome"] == "arrived"}
     assert targets & {"n2", "n3"}, "all were compiled at home"
 
 
 @pytest.mark.thorough
 def test_gnu_parallel_through_mosrun(lab: Any) -> None:
-    before = len(events(lab, "move"))
+    began = time.time()
     line = "seq 6 | parallel -u -q -j6 mosrun -b awk 'BEGIN{for(i=0;i<3000000;i++);print {}*{}}'"
     done = lab.run("n1", line, 1000)
     assert sorted(map(int, done.stdout.split())) == [1, 4, 9, 16, 25, 36], done.stderr
-    assert {e["to"] for e in events(lab, "move")[before:]} == {"n2", "n3"}
+    assert {e["to"] for e in lab.events("n1", kind="move", after=began)} == {"n2", "n3"}
 
 
 @pytest.mark.thorough

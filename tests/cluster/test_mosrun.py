@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +18,17 @@ MOSRUN = str(Path(sys.prefix) / "bin" / "mosrun")
 LOOP = "while True: pass"
 
 
-def moves(lab: Any) -> list[dict[str, Any]]:
-    """The moves that n1 knows of."""
-    return list(lab.events("n1", kind="move"))
+def moves(lab: Any, after: float) -> list[dict[str, Any]]:
+    """The moves that n1 knows of since this wall time."""
+    return list(lab.events("n1", kind="move", after=after))
 
 
 def test_a_job_for_a_node_runs_there_and_its_pipes_and_status_are_home_s(lab: Any) -> None:
-    before = len(moves(lab))
+    began = time.time()
     squares = "while read x; do echo $((x * x)); done; sleep 1; exit 37"
     done = lab.run("n1", f"seq 5 | mosrun -N n2 sh -c '{squares}' | cat; echo ${{PIPESTATUS[*]}}", 1000)
     assert done.stdout.split() == ["1", "4", "9", "16", "25", "0", "37", "0"], done.stderr
-    lab.wait_for(lambda: len(moves(lab)) > before, what="the event of the move")
-    (move,) = moves(lab)[before:]
+    (move,) = lab.wait_for(lambda: moves(lab, began), what="the event of the move")
     assert (move["from"], move["to"], move["outcome"]) == ("n1", "n2", "arrived")
 
 
@@ -39,9 +39,9 @@ def test_every_spelling_of_a_placement_means_the_same(lab: Any) -> None:
     refused = ["-N ''", "-j ,", "-b -N n1", "-N n1 -h", "-N n1 -j n1", "-N nowhere", "-j n1,nowhere", f"-N {'n' * 40}"]
     done = lab.run("n1", "; ".join(f"mosrun {options} sh -c 'exit 37'; echo $?" for options in (*here, *refused)), 1000)
     assert done.stdout.split() == ["37"] * len(here) + ["2"] * len(refused), done.stderr
-    before = len(moves(lab))
+    began = time.time()
     lab.run("n1", "mosrun -qj n2,n2 true", 1000, check=True)
-    assert lab.wait_for(lambda: moves(lab)[before:], what="the event of the move")[0]["to"] == "n2"
+    assert lab.wait_for(lambda: moves(lab, began), what="the event of the move")[0]["to"] == "n2"
 
 
 @pytest.mark.thorough

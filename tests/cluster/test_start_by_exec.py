@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from typing import Any
 
 import pytest
@@ -27,19 +28,19 @@ def lab(lab: Any) -> Any:
     return lab
 
 
-def last_mode(lab: Any, before: int) -> str:
-    (move,) = lab.wait_for(lambda: lab.events("n1", kind="move")[before:], "the event of the start")
+def last_mode(lab: Any, began: float) -> str:
+    (move,) = lab.wait_for(lambda: lab.events("n1", kind="move", after=began), "the event of the start")
     return str(move["mode"])
 
 
 def compare(lab: Any, line: str, uid: int = USER) -> str:
     """Run ``line`` with the program in place of ``@``, at home and on n2. Return the mode of the start."""
-    before = len(lab.events("n1", kind="move"))
+    began = time.time()
     lines = [line.replace("@", f"mosrun -N {node} {STATE}") for node in ("n1", "n2")]
     here, there = (json.loads(lab.run("n1", each, uid, cwd=AT, check=True).stdout) for each in lines)
     assert (here["is_away"], there["is_away"]) == (False, True)
     assert there["state"] == here["state"]
-    return last_mode(lab, before)
+    return last_mode(lab, began)
 
 
 BY_EXEC = [
@@ -104,10 +105,10 @@ def test_a_set_user_id_program_keeps_its_privilege(lab: Any) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [256, 257])
 def test_a_user_in_many_groups_starts_on_the_host(lab: Any, count: int) -> None:
-    before, groups = len(lab.events("n1", kind="move")), ",".join(map(str, range(2000, 2000 + count)))
+    began, groups = time.time(), ",".join(map(str, range(2000, 2000 + count)))
     done = lab.run("n1", f"{AS_USER} --groups {groups} mosrun -N n2 sh -c 'id -G | wc -w'", 0, cwd=AT, check=True)
     assert (done.stdout, done.stderr) == (f"{count + 1}\n", "")
-    assert (last_mode(lab, before) == "exec") == (count == 256)
+    assert (last_mode(lab, began) == "exec") == (count == 256)
 
 
 @pytest.mark.thorough
@@ -127,10 +128,10 @@ def test_its_deputy_looks_like_the_program_and_it_moves_on_like_any_guest(lab: A
 
 @pytest.mark.thorough
 def test_it_has_the_terminal_and_job_control(lab: Any) -> None:
-    before, shell = len(lab.events("n1", kind="move")), Shell(lab)
+    began, shell = time.time(), Shell(lab)
     shell.type("mosrun -N n2 sh -c 'echo ready; while read x </dev/tty; do echo got $x; done'")
     shell.expect("ready\r\n")
-    assert last_mode(lab, before) == "exec"
+    assert last_mode(lab, began) == "exec"
     shell.c.sendcontrol("z")
     assert "Stopped" in shell.prompt()
     shell.type("fg")
