@@ -42,7 +42,7 @@ def test_somebody_deletes_all_checkpoints(lab: LabUnderTest, expected: Expected)
     seen = job.saved()
     lab.wait_for(lambda: job.saved() > seen, "it is saved again")
     lab.kill("n2")
-    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored"), "it is started again")
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored", pid=job.first_pid), "it is started again")
     lab.start("n2")
     assert job.end() == expected
     assert not checkpoints(lab)
@@ -212,14 +212,14 @@ while not os.path.exists("renamed.end"):
     f.flush()
     time.sleep(0.05)
 """
-    lab.spawn(HOME, ["mosrun", "-q", "-A", "5s", "python3", "-S", "-c", program])
-    lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="failed"), "it cannot be saved")
+    pid = lab.spawn(HOME, ["mosrun", "-q", "-A", "5s", "python3", "-S", "-c", program])
+    lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="failed", pid=pid), "it cannot be saved")
     there = lab.path(HOME, "/var/tmp")
     written = (there / "other").stat().st_size
     lab.wait_for(lambda: (there / "other").stat().st_size > written + 3, "it goes on")
     assert not list(there.glob("link_remap*"))  # names of the dump, which are taken back before it goes on
     (there / "renamed.end").touch()
-    lab.wait_for(lambda: lab.events(HOME, kind="end", comm="python3"), "it ends")
+    lab.wait_for(lambda: lab.events(HOME, kind="end", comm="python3", pid=pid), "it ends")
 
 
 @pytest.mark.thorough
@@ -227,10 +227,10 @@ def test_a_job_that_is_lost_before_its_first_checkpoint_leaves_nothing(lab: LabU
     """Its host loses power while it stands dumped."""
     lab.admit_as_real(False)
     faults.set("n2", "after_dump", "hang")
-    lab.spawn(HOME, ["mosrun", "-q", "-A", "5s", "-N", "n2", "sleep", "1000"])
+    pid = lab.spawn(HOME, ["mosrun", "-q", "-A", "5s", "-N", "n2", "sleep", "1000"])
     faults.wait("n2", "after_dump")
     assert checkpoints(lab)
     lab.kill("n2")
     lab.start("n2")
-    lab.wait_for(lambda: lab.events(HOME, kind="lost"), "it is lost")
+    lab.wait_for(lambda: lab.events(HOME, kind="lost", pid=pid), "it is lost")
     lab.wait_for(lambda: not checkpoints(lab), "what was made for its checkpoints is gone")
