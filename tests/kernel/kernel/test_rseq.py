@@ -11,10 +11,12 @@ from mig.deputy.convert import DeputyError, convert
 from mig.kernel.ptrace import Tracee
 from mig.memory import inject
 from tests.guests.build import Guests
-from tests.support.kernel.tracked_memory import Run, guests, run
+from tests.support.kernel.tracked_memory import Run, guests, patient_injector, run
 from tests.support.waiting import some, until
 
-__all__ = ["guests", "run"]
+__all__ = ["guests", "patient_injector", "run"]
+
+pytestmark = pytest.mark.usefixtures("patient_injector")
 
 
 def aborts(g: Run) -> int:

@@ -30,10 +30,12 @@ from mig.memory.source.rounds import Policy
 from mig.memory.source.tracker import WriteTracker
 from tests.guests.build import Guests
 from tests.support.kernel.deputy_lab import NANOSLEEP, SLEEP, slept
-from tests.support.kernel.tracked_memory import Run, Store, guests, hidden, process, run
+from tests.support.kernel.tracked_memory import Run, Store, guests, hidden, patient_injector, process, run
 from tests.support.waiting import some, until
 
-__all__ = ["guests", "run"]
+__all__ = ["guests", "patient_injector", "run"]
+
+pytestmark = pytest.mark.usefixtures("patient_injector")
 
 MIB = 1 << 20
 
@@ -358,7 +360,8 @@ int main(void) {
 """
 
 
-def test_a_process_in_vfork_is_left_alone_after_a_while(run: Callable[..., Run], tmp_path: Path) -> None:
+def test_a_process_in_vfork_is_left_alone_after_a_while(run: Callable[..., Run], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MIG_PATIENCE")
     (tmp_path / "vfork.c").write_text(VFORK)
     subprocess.run(["gcc", "-o", tmp_path / "vfork", tmp_path / "vfork.c"], check=True)
     g = run(tmp_path / "vfork")

@@ -40,6 +40,12 @@ def guests(tmp_path_factory: pytest.TempPathFactory) -> Guests:
     return build(tmp_path_factory.mktemp("guests"))
 
 
+@pytest.fixture
+def patient_injector(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give threads 10 s to stop. Each needs a CPU for that, and after the usual 0.1 s a move does without write tracking."""
+    monkeypatch.setenv("MIG_PATIENCE", "100")
+
+
 class Run:
     """A guest in a cgroup of its own."""
 
