@@ -120,9 +120,9 @@ class Job:
 
     # -- what is done to it
 
-    def migrate(self, to: str, *options: str) -> subprocess.CompletedProcess[str]:
+    def migrate(self, to: str, *options: str, timeout: float = PATIENCE) -> subprocess.CompletedProcess[str]:
         """The tool, on its home node."""
-        return self.lab.run(HOME, ["migrate", *options, str(self.pid), to])
+        return self.lab.run(HOME, ["migrate", *options, str(self.pid), to], timeout=timeout)
 
     def move(self, to: str) -> None:
         """A move that must succeed."""
@@ -253,7 +253,7 @@ class Background:
         self.took = 0.0
 
         def work() -> None:
-            self.result = job.migrate(to, *options)
+            self.result = job.migrate(to, *options, timeout=3600)  # it may be held at a fault point; wait() has the deadline
             self.took = time.monotonic() - self.began
 
         self._thread = threading.Thread(target=work, daemon=True)

@@ -31,7 +31,7 @@ class Breakdown:
 
     def __init__(self, faults: Faults, start: Callable[..., Job], source: str, destination: str) -> None:
         self.faults, self.source, self.destination = faults, source, destination
-        self.jobs = {stage: start() for stage in STAGES}
+        self.jobs = {stage: start("-p", "20000") for stage in STAGES}  # at the usual pace, five starve their lab
         self.moves: dict[str, Background] = {}
         self.watches = {stage: Watch(job) for stage, job in self.jobs.items()}
         if source != HOME:
