@@ -40,7 +40,7 @@ def test_its_destination_is_restarted_after_the_order(lab: LabUnderTest, job: Jo
     os.kill(agent, signal.SIGSTOP)
     try:
         move = Background(job, "n2")
-        waits = f"ss -xH state established src /run/mig/agents/{job.pid}.sock | awk '$2 > 0' | grep -q ."
+        waits = f"ss -xH state established src /run/mig/agents/{job.pid}.new | awk '$2 > 0' | grep -q ."  # the name at its bind(2)
         lab.wait_for(lambda: lab.run(HOME, waits).returncode == 0, "the order waits for the agent")
         lab.kill("n2")
         lab.start("n2")
