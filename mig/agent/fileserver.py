@@ -216,8 +216,18 @@ def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, cont
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
             return
-        if reply == f.Parked(done=True) and not readable(control, seconds=parking.LINGER_S) and not server.park_rest():
+        if reply == f.Parked(done=True) and not _linger(server, control):
             return
+
+
+def _linger(server: HomeServer, control: socket.socket) -> bool:
+    """Park the remaining nodes in stages until the agent's next order (:mod:`mig.homefs.parking`). Return False if that fails."""
+    for seconds, keep_installed in ((parking.LINGER_S, True), (server.validity.installed_s, False)):
+        if readable(control, seconds=seconds):
+            break
+        if not server.park_rest(keep_installed=keep_installed):
+            return False
+    return True
 
 
 def main() -> None:

@@ -369,7 +369,7 @@ class Mount:
         without ``heard`` so are watched directories.
 
         Before Linux 6.2 the host cannot expire entries, so this waits until they time out.  With ``may_time_out`` so it does for a host
-        that does not confirm, and fails only if that is still connected and may have stale pages, which have no timeout.
+        that does not confirm, and fails only if that is still connected and may have stale pages or installed software.
         """
         same, changed = self.operations.opened_ahead()
         if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
@@ -380,10 +380,13 @@ class Mount:
             time.sleep(max(0.0, last - time.monotonic()))
             return True
         messages = [invalidate.stale_name(parent, name) for parent, name in names]
+        earlier = self.invalidator.pending_nodes()
         done = self._invalidate_and_wait(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
         if done:
             self.nodes.expired(nodes)
         elif may_time_out and self.invalidator.is_connected:
+            if self.nodes.installed_until(earlier) > time.monotonic():
+                return False
             time.sleep(max(0.0, last + ARRIVED_S - time.monotonic()))
         return done or may_time_out
 

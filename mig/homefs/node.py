@@ -95,6 +95,9 @@ class Node:
     mount: int = 0  # the ID of its descriptor's mount, once parking has asked
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
+    is_below_top: bool = False  # of /usr or /opt: mig.homefs.coherence.installed
+    is_installed: bool = False  # likewise: its entry and attributes get the longest timeout
+    installed_until: float = 0.0  # monotonic: the end of that timeout, for itself or for an entry in it
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
 
     def has_version(self, now: Version) -> bool:
@@ -111,28 +114,25 @@ class CacheTimeouts:
     attr_s: float = 1.0
     stable_s: int = 3
     """The timeout of both for a stable node.  It must stay below the time for which home waits for an unresponsive host."""
+    installed_s: int = 60
+    """The timeout of both for installed software (:mod:`mig.homefs.coherence.installed`)."""
     hidden: Counter[tuple[int, int]] = field(default_factory=Counter)
     """For each file, the number of hard links that the undo log has added and the guest must not see."""
-    _entry: tuple[int, int] = field(init=False)
-    _attr: tuple[int, int] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._entry, self._attr = (divmod(int(s * S), S) for s in (self.entry_s, self.attr_s))
 
     def of_entry(self, node: Node) -> float:
         """Return the timeout of an entry that leads to ``node``."""
-        return self.stable_s if node.has_stable_name else self.entry_s
+        return self.installed_s if node.is_installed else self.stable_s if node.has_stable_name else self.entry_s
 
     def of_attributes(self, node: Node) -> float:
         """Return the timeout of the attributes of ``node``."""
-        return self.stable_s if node.stable else self.attr_s
+        return self.installed_s if node.is_installed else self.stable_s if node.stable else self.attr_s
 
     def _timeout(self, node: Node, *, keep: bool) -> tuple[int, int]:
-        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else self._attr
+        return divmod(int(self.of_attributes(node) * S), S) if keep else (0, 0)
 
-    def entry(self, node: Node, st: os.stat_result, *, keep_name: bool, keep: bool) -> bytes:
-        """Pack struct fuse_entry_out.  ``keep_name`` lets the host cache the entry, ``keep`` the attributes."""
-        es, en = (0, 0) if not keep_name else (self.stable_s, 0) if node.has_stable_name else self._entry
+    def entry(self, node: Node, st: os.stat_result, *, name_s: float, keep: bool) -> bytes:
+        """Pack struct fuse_entry_out.  The host may cache the entry for ``name_s`` seconds, and with ``keep`` the attributes."""
+        es, en = divmod(int(name_s * S), S)
         as_, an = self._timeout(node, keep=keep)
         return p.ENTRY_OUT.pack(node.id, 0, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 

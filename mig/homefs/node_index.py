@@ -6,7 +6,7 @@ import errno
 import os
 import stat
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
@@ -100,7 +100,7 @@ class NodeIndex:
             self._open -= 1
             os.close(node.fd)
 
-    def lingering(self) -> set[int]:
+    def lingering(self, is_wanted: Callable[[Node], bool] = lambda _: True) -> set[int]:
         """Return the nodes that need not be parked yet (:mod:`mig.homefs.parking`), which include the directories above each."""
         mounts, below = permanent_mounts(), dict[int, list[Node]]()
         with self._lock:
@@ -108,7 +108,7 @@ class NodeIndex:
                 below.setdefault(node.parent, []).append(node)
             found = [ROOT_ID]
             for number in found:
-                found += [node.id for node in below.get(number, ()) if node.id != ROOT_ID and may_linger(node, mounts)]
+                found += [node.id for node in below.get(number, ()) if node.id != ROOT_ID and is_wanted(node) and may_linger(node, mounts)]
         return set(found)
 
     def claim_numbers(self) -> None:

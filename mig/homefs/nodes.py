@@ -7,6 +7,7 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 
+from mig.homefs.coherence import installed
 from mig.homefs.coherence.cached_metadata import CachedMetadata
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
@@ -101,9 +102,9 @@ class NodeTable(CachedMetadata):
             node.used, is_valid = self._tick, self._entries.node((above.id, name)) == node.id
             keep = self._grant_attributes(node, st, None, now)
             self._add_dentry((above.id, name), node.id)
-            keep_name = self._entries.grant((above.id, name), node.id, now, self._validity.of_entry(node))
+            name_s = self._entries.grant((above.id, name), node.id, now, self._validity.of_entry(node))
         is_current = is_valid or self._is_current(above.id, name, st)
-        return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
+        return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
 
     def lend(self, parent: int, name: bytes, may: Callable[[tuple[int, int]], bool | None]) -> bytes | None:
         """Look up ``name`` as root in a directory that the guest may not search.
@@ -126,7 +127,7 @@ class NodeTable(CachedMetadata):
         with self._lock:
             node = self.get(node_id)
             node.lookups += 1
-            return self._validity.entry(node, os.stat(node.fd), keep_name=False, keep=False)
+            return self._validity.entry(node, os.stat(node.fd), name_s=0, keep=False)
 
     def adopt(self, fd: int, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True) -> bytes:
         """Take ownership of the ``O_PATH`` descriptor ``fd``, return its packed entry and count one lookup.
@@ -159,16 +160,18 @@ class NodeTable(CachedMetadata):
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)
             node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
+            node.is_below_top = installed.is_below_top(node, self.by_id.get(parent))
+            node.is_installed = installed.is_installed(node, st)
             keep = self._grant_attributes(node, st, self._mode_of(node), until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
             keep_name = known and not asked and self._is_watched(parent)
-            keep_name = keep_name and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
+            name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
         self._raise_size(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
-        return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
+        return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
 
     def _names_above(self, node: Node) -> Iterator[bytes]:
         """Yield the names of the node's directories, the nearest first.  Renames at home can make this endless."""
@@ -267,6 +270,10 @@ class NodeTable(CachedMetadata):
         is_watched = self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
+        node.is_installed = node.is_installed and standing in (None, CacheMode.ALONE)
+        if node.is_installed:
+            node.installed_until = self.by_id.get(node.parent, node).installed_until = now + self._validity.installed_s
+            self._changes.files.keep(node.key, node.installed_until)
         sent = version(st), self._ownership(node, st)
         if node.attrs_until and not node.dropped and sent != (node.sent_version, node.sent_ownership):
             node.is_overtaken = True

@@ -5,7 +5,7 @@ therefore pass to another file. The host has expired all entries, and reaches a 
 certainly the same file.
 
 For :data:`LINGER_S`, directories and the system's files are not parked yet, and stay cached and watched as if the guest still ran. They
-are on mounts that cannot be unmounted anyway.
+are on mounts that cannot be unmounted anyway. Installed software lingers for its whole timeout (:mod:`mig.homefs.coherence.installed`).
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import EXECUTES, AskCaller, check_stale_mapping, default_answer
 from mig.homefs.channel import Channel
-from mig.homefs.coherence import barrier, invalidate
+from mig.homefs.coherence import barrier, installed, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -149,8 +149,9 @@ class HomeServer:
         threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 
     def _wait_for_hosts(self) -> None:
+        timeout_s = max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S
         for m in self.mounts():
-            m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S)
+            m.invalidator.wait(timeout_s, m.nodes.installed_until)
 
     def begin_logging(self) -> None:
         """Revoke the replies that hosts have cached before the guest's accesses were logged.  Raises :class:`MigError`."""
@@ -264,7 +265,7 @@ class HomeServer:
     def expire(self, *, heard: bool = True) -> bool:
         """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether nothing stale is left."""
         self.changes.catch_up()
-        return all([m.expire(heard=heard, may_time_out=True) for m in self.mounts()])
+        return all([m.expire(heard=heard, but=m.nodes.installed_nodes(), may_time_out=True) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
         """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the hosts."""
@@ -374,12 +375,18 @@ class HomeServer:
         self.held, self.guest_locks = OriginalFiles(), GuestLocks(self.listener.warn)
         return True
 
-    def park_rest(self) -> bool:
-        """Park the nodes that have lingered since :meth:`park`, and stop watching home.  Returns whether that succeeded."""
-        if not all([mount.park_nodes() for mount in self.mounts()]):
-            return False
-        self.changes.remove_all()
+    def park_rest(self, *, keep_installed: bool = False) -> bool:
+        """Park the nodes that have lingered since :meth:`park`, and stop watching them.  Returns whether that succeeded."""
+        watched: set[Key] = set()
         self.number_owners.clear()
+        for mount in self.mounts():
+            kept = mount.nodes.lingering(installed.is_on_path) if keep_installed else set()
+            if not mount.park_nodes(but=kept):
+                return False
+            if kept:
+                mount.nodes.claim_numbers()
+            watched |= {node.key for node in map(mount.nodes.by_id.get, kept) if node is not None}
+        self.changes.remove_all(but=watched)
         return True
 
     def unpark(self, token: bytes, deputy_pid: int) -> str:

@@ -193,7 +193,7 @@ class Resources:
         """
         expired = await self.files.ask(f.Expire(heard=heard), f.Expired)
         if not expired.complete:
-            raise MoveFailed("a file that it has mapped has changed, and a host does not confirm that it has dropped the old contents")
+            raise MoveFailed("a file that it uses has changed, and a host does not confirm that it has dropped the old contents")
         return expired.misnamed
 
     async def shared_unlinked(self) -> list[f.Original]:

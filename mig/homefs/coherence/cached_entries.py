@@ -22,17 +22,17 @@ class CachedEntries:
     _busy: dict[int, float] = field(default_factory=dict)
     _prune_at: int = 4096
 
-    def grant(self, name: Name, node: int, now: float, timeout_s: float) -> bool:
-        """Record that the entry ``name`` is being sent to the host, and return whether the host may cache it."""
+    def grant(self, name: Name, node: int, now: float, timeout_s: float) -> float:
+        """Record that the entry ``name`` is being sent to the host, and return the seconds for which the host may cache it."""
         if now < self._busy.get(name[0], 0.0):
             if self.node(name) != node:  # else the earlier grant stands: the host's kernel may never see the reply to a prefetch
                 self._names.pop(name, None)
-            return False
-        self._names[name] = now + timeout_s, node
+            return 0.0
+        self._names[name] = max(now + timeout_s, self._names.get(name, (0.0, 0))[0]), node
         if len(self._names) > self._prune_at:
             self._names = {k: v for k, v in self._names.items() if v[0] + ARRIVED_S > now}
             self._prune_at = max(4096, 2 * len(self._names))
-        return True
+        return timeout_s
 
     def node(self, name: Name) -> int:
         """Return the node that the host may still have cached for ``name``, or 0."""

@@ -48,6 +48,16 @@ class CachedMetadata(NodeIndex):
     def _longest_entry_s(self) -> float:
         return self._validity.stable_s if self.has_stable_nodes else self._validity.entry_s
 
+    def installed_until(self, numbers: Iterable[int]) -> float:
+        """Return until when (monotonic) the host may cache these nodes, or entries in them, as installed software; else 0."""
+        return max((node.installed_until for node in map(self.by_id.get, numbers) if node is not None), default=0.0)
+
+    def installed_nodes(self) -> set[int]:
+        """Return the nodes that the host may still cache as installed software, and their directories."""
+        now = time.monotonic()
+        with self._lock:
+            return {node.id for node in self._by_key.values() if node.installed_until > now}
+
     def check_not_stale(self, node: Node) -> None:
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
         if self._stale.leads_to(node.id):
@@ -108,7 +118,7 @@ class CachedMetadata(NodeIndex):
             files = [self._loses_name(name, is_moved=any(name == old for old, _ in moves)) for name in names]
             for old, new in moves:
                 if (was := were[old]) is not None:
-                    self._entries.restore(new, (time.monotonic() + self._longest_entry_s, was[1]))
+                    self._entries.restore(new, (max(time.monotonic() + self._longest_entry_s, was[0]), was[1]))
         try:
             yield
         except OSError:
@@ -232,7 +242,7 @@ class CachedMetadata(NodeIndex):
         return self._misname(self._entries.names_in(directory.id), self._entries.below(directory.id), time.monotonic())
 
     def _misname(self, names: list[Name], numbers: set[int], now: float) -> list[bytes]:
-        self._stale.add(names, numbers, now + self._longest_entry_s + ARRIVED_S)
+        self._stale.add(names, numbers, max(now + self._longest_entry_s, self.installed_until(numbers)) + ARRIVED_S)
         self.negatives.break_leases(map(self.by_id.get, numbers))
         out = []
         for number in numbers:

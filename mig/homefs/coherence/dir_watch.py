@@ -11,7 +11,7 @@ import os
 import select
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
 from mig.homefs.coherence.file_watches import FileWatches, add_watch
@@ -93,13 +93,16 @@ class DirectoryWatcher:
             self._watches[watch] = directory
         return True
 
-    def remove_all(self) -> None:
-        """Stop watching all directories and files.  No host may have entries, attributes or opens cached."""
+    def remove_all(self, but: Collection[Key]) -> None:
+        """Stop watching all directories and files ``but`` these.  No host may have their entries, attributes or opens cached."""
         with self._lock:
-            self.files.end_all()
-            for watch in self._watches.keys() - {-1} if self._watcher else ():
-                inotify.remove_watch(self.fd, watch)
-            self._watches, self._directories, self._reliable = {}, {}, set()
+            self.files.end_others(but)
+            for watch in [watch for watch, directory in self._watches.items() if directory not in but]:
+                del self._watches[watch]
+                if watch >= 0 and self._watcher is not None:
+                    inotify.remove_watch(self.fd, watch)
+            self._directories = {directory: watch for directory, watch in self._directories.items() if directory in but}
+            self._reliable &= self._directories.keys()
 
     def _ended(self, watch: int) -> None:
         """Forget the watch of a deleted directory, whose inode number may be reused."""

@@ -70,12 +70,17 @@ class FileWatches:
             if (watch is None or mask & ~watch.mask) and (watch := self._add(file, f"/proc/self/fd/{fd}", mask)) is None:
                 return self._end(file)
             self._plain.pop(file, None)
-            self._plain[file], watch.used = watch, time.monotonic()
+            self._plain[file], watch.used = watch, max(watch.used, time.monotonic())
             if len(self._plain) > MAX_PLAIN:
                 for old in list(itertools.islice(self._plain, MAX_PLAIN // 4)):
                     self._end(old)
             if self._timer is None:
                 self._expire_later()
+
+    def keep(self, file: Key, until: float) -> None:
+        """Count the watch of ``file`` as used up to the monotonic time ``until``."""
+        if (watch := self._plain.get(file)) is not None:
+            watch.used = until
 
     def watch_opens(self, file: Key, fd: int) -> bool:
         """Report the opens of a file that the guest has open under a lease, from its last close on.  Returns False if that fails."""
@@ -147,6 +152,12 @@ class FileWatches:
             for file in [*self._plain, *self._opens]:
                 self._end(file)
             self._files.clear()
+
+    def end_others(self, kept: Collection[Key]) -> None:
+        """End the watches of all files that are not ``kept``."""
+        with self._lock:
+            for file in [file for file in (*self._plain, *self._opens) if file not in kept]:
+                self._end(file)
 
     def close(self) -> None:
         """Stop using the inotify instance."""

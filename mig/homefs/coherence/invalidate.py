@@ -46,14 +46,21 @@ def renamed(path: str) -> bytes:
     return p.OUT_HEADER.pack(p.OUT_HEADER.size + len(name), p.NOTIFY_RENAMED, 0) + name
 
 
+def _node(message: bytes) -> int:
+    """Return the node that an invalidation names, which for an entry is its directory; 0 for any other notification."""
+    is_invalidation = p.OUT_HEADER.unpack_from(message)[1] in (p.NOTIFY_INVAL_INODE, p.NOTIFY_INVAL_ENTRY)
+    return int(p.U64.unpack_from(message, p.OUT_HEADER.size)[0]) if is_invalidation else 0
+
+
 @dataclass(slots=True, eq=False)
 class _Sent:
     """A batch of invalidations that the host has not acknowledged yet, and the replies that wait for it."""
 
+    messages: list[bytes]
     then: Callable[[bool], None] | None
     in_order: bool
     answers: list[Callable[[], None]] = field(default_factory=list)
-    waiters: list[threading.Event] = field(default_factory=list)
+    done: threading.Event | None = None
     at: float = field(default_factory=time.monotonic)
 
 
@@ -102,12 +109,12 @@ class Invalidator:
 
         With ``in_order``, all replies passed to :meth:`after` from now on wait for them.  Do not set it for entry invalidations.
         """
-        sent = _Sent(then, in_order)
+        sent = _Sent(list(messages), then, in_order)
         with self._lock:
             if self._sock is not None:
                 self._sent.append(sent)
                 try:
-                    self._sock.sendall(b"".join([*messages, BARRIER]))
+                    self._sock.sendall(b"".join([*sent.messages, BARRIER]))
                     return
                 except OSError:
                     if sent not in self._sent:
@@ -131,6 +138,11 @@ class Invalidator:
         with self._lock:
             return not all(s.in_order for s in self._sent)
 
+    def pending_nodes(self) -> set[int]:
+        """Return the nodes that the unacknowledged invalidations name."""
+        with self._lock:
+            return {_node(message) for sent in self._sent for message in sent.messages}
+
     def after(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer``, now or in another thread, once the host has acknowledged the invalidations sent so far.
 
@@ -143,14 +155,18 @@ class Invalidator:
                     return
         answer()
 
-    def wait(self, timeout_s: float) -> None:
-        """Block until the host has acknowledged the invalidations sent so far, or until the last of them is ``timeout_s`` old."""
-        done = threading.Event()
+    def wait(self, timeout_s: float, cached_until: Callable[[Iterable[int]], float]) -> None:
+        """Block until the host has acknowledged the invalidations sent so far, or until what they concern has timed out there.
+
+        That is when the last of them is ``timeout_s`` old, and ``cached_until`` of their nodes (monotonic) is as long ago.
+        """
         with self._lock:
-            if not self._sent or (left := self._sent[-1].at + timeout_s - time.monotonic()) <= 0:
+            if not self._sent:
                 return
-            self._sent[-1].waiters.append(done)
-        done.wait(left)
+            last = self._sent[-1]
+            done = last.done = last.done or threading.Event()
+        if not done.wait(last.at + timeout_s - time.monotonic()):
+            done.wait(cached_until(self.pending_nodes()) + timeout_s - time.monotonic())
 
     def _release_overdue(self) -> None:
         """Send the replies that have been held back too long, because the host may need them to finish an invalidation."""
@@ -170,5 +186,5 @@ def _finish(sent: _Sent, done: bool) -> None:
         sent.then(done)
     for answer in sent.answers:
         answer()
-    for waiter in sent.waiters:
-        waiter.set()
+    if sent.done is not None:
+        sent.done.set()

@@ -1,0 +1,45 @@
+"""Installed software: the directories, links and code below ``/usr`` and ``/opt`` that a host may cache for a minute.
+
+Most of a job's lookups are for these, and they rarely change.  A change invalidates them like any other node, so the timeout matters only
+while the host is unreachable.  ``/usr`` and ``/opt`` themselves keep the usual timeout, after which every absolute path waits for home.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+
+from mig.homefs.node import Node
+from mig.homefs.node_index import ROOT_ID
+
+QUIET_S = 600.0
+"""Seconds for which a file or directory must have been unchanged."""
+_OTHERS_WRITE, _EXECUTABLE = 0o022, 0o111
+
+
+def is_top(directory: Node) -> bool:
+    """Return whether software is installed below ``directory``."""
+    return directory.parent == ROOT_ID and directory.name in (b"usr", b"opt")
+
+
+def is_below_top(node: Node, above: Node | None) -> bool:
+    """Return whether only root can change the path from ``/usr`` or ``/opt`` to ``node``, which is in the directory ``above``."""
+    if above is None or not node.has_stable_name or node.lent or node.virtual:
+        return False
+    mode, owner, _ = above.passable
+    return (above.is_below_top or is_top(above)) and not owner and not mode & _OTHERS_WRITE
+
+
+def is_on_path(node: Node) -> bool:
+    """Return whether ``node`` is installed software, or a directory that may lead to some."""
+    return node.is_installed or (not node.regular and (node.is_below_top or is_top(node)))
+
+
+def is_installed(node: Node, st: os.stat_result) -> bool:
+    """Return whether ``node``, which has the attributes ``st``, is installed software.  Data is not, because it is rewritten in place."""
+    if not node.is_below_top or st.st_uid or time.time() - st.st_mtime < QUIET_S:
+        return False
+    if not stat.S_ISLNK(st.st_mode) and st.st_mode & _OTHERS_WRITE:
+        return False
+    return not node.regular or node.is_code or node.name.endswith(b".py") or bool(st.st_mode & _EXECUTABLE)

@@ -1,0 +1,76 @@
+"""A host caches installed software for longer than other files, and still sees each change of it."""
+
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from mig.homefs import protocol as p
+from mig.homefs.node import CacheTimeouts
+from tests.support.kernel.home_changes import CHANGES, SLOW_INVALIDATIONS
+from tests.support.kernel.relayed_host import RelayedGuest
+
+pytestmark = [pytest.mark.thorough, pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)]
+
+_TOP = """
+from mig.homefs.coherence import installed
+installed.is_top = lambda directory: directory.name == b"usr"
+"""
+_USUAL_S = CacheTimeouts().stable_s + 1
+_OTHERS = ["usr/d/data", "usr/d/users.h", "usr/d/writable.h", "usr/d/recent.h", "usr/users/it.h", "srv/d/it.h"]
+
+
+@pytest.fixture
+def guest(relay_build, tmp_path):
+    """A guest that has read a header for each kind of change, and some other files, longer ago than the usual timeout."""
+    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _TOP) as g:
+        names = [*(f"usr/{case}/it.h" for case in CHANGES), "usr/d/it.h", "usr/d/module.py", *_OTHERS]
+        for name in names:
+            (g.here / name).parent.mkdir(parents=True, exist_ok=True)
+            (g.here / name).write_text("old")
+        for path in (*g.here.glob("usr/**/*"), *g.here.glob("srv/**/*")):
+            os.utime(path, None if path.name == "recent.h" else (1, 1))
+        for name in ("usr/d/users.h", "usr/users"):
+            os.chown(g.here / name, 1000, 1000)
+        (g.here / "usr/d/writable.h").chmod(0o666)
+        time.sleep(0.05)  # until the timestamps are reliable
+        assert g.ask(f"[read(name) for name in {names} * 3]") == ["old"] * 3 * len(names)
+        g.ask(f"[os.stat(name) for name in {names}]")
+        time.sleep(_USUAL_S)
+        yield g
+
+
+def test_only_installed_software_outlasts_the_usual_timeout(guest):
+    def asks_home(name):
+        guest.do(f"d = os.open({os.path.dirname(name)!r}, os.O_PATH)")
+        guest.home.requests()
+        guest.ask(f"os.stat({os.path.basename(name)!r}, dir_fd=d)")
+        return bool(guest.home.requests().keys() & {p.LOOKUP, p.GETATTR})
+
+    assert [name for name in ("usr/d/it.h", "usr/d/module.py", *_OTHERS) if asks_home(name)] == _OTHERS
+
+
+def test_each_change_is_seen(guest):
+    for case, (change, expected) in CHANGES.items():
+        change(guest.here / "usr" / case)
+        assert (case, guest.ask(f"read('usr/{case}/it.h')")) == (case, expected)
+    (guest.here / "usr/d/module.py").write_text("longer")
+    assert guest.ask("os.stat('usr/d/module.py').st_size") == 6
+    guest.home.run('libc.mount("tmpfs", "usr/d", "tmpfs", 0, "mode=755"); open("usr/d/it.h", "w").write("new")')
+    assert guest.ask("os.mkdir('lock'), read('usr/d/it.h')") == [None, "new"]
+
+
+def test_input_waits_for_a_silent_host_beyond_the_usual_timeout(guest):
+    with ThreadPoolExecutor() as pool:
+        guest.host.proc.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(guest.host.proc.pid, os.WUNTRACED)
+            (guest.here / "usr/d/it.h").unlink()
+            barrier = pool.submit(guest.home.pass_barrier)
+            assert not wait([barrier], _USUAL_S + 1).done
+        finally:
+            guest.host.proc.send_signal(signal.SIGCONT)
+        barrier.result()
+    assert guest.ask("read('usr/d/it.h')", barrier=False) == "ENOENT"
