@@ -16,7 +16,7 @@ from mig.agent.lifecycle import Event, Instruction, Life
 from mig.agent.stall_reason import StallReasons
 from mig.control_socket import ControlSocket, Order
 from mig.inspect.facts import gather
-from mig.kernel import pidfd
+from mig.kernel import pidfd, procfs
 from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId
 from mig.os_errors import failure
 from mig.tasks import Tasks
@@ -38,6 +38,8 @@ class HomeGuest:
         self.node, self._execute, self._has_checkpoint, self.starter = node, execute, has_checkpoint, starter
         self.who = pidfd.identity(pid)
         """The process at home: the original, later the deputy, and its successor if other processes outlive the root."""
+        self.inspection = time.monotonic(), procfs.targets(procfs.tree(pid))
+        """When the process was first inspected, and what it had open just before."""
         self.facts = f = gather(pid, at_exec=starter is not None)
         """The facts of the process as it left home."""
         self.life = Life()

@@ -81,26 +81,32 @@ class OutsideHolders:
 
     def _scan_descriptors(self) -> None:
         for pid in self._outside():
-            directory = f"/proc/{pid}/fd"
             try:
-                fds = os.listdir(directory)
-            except OSError:
-                continue  # it ended, or is not ours to look at
-            if len(fds) > _MANY and self._is_irrelevant(pid):
-                continue
-            for fd in fds:
+                directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
-                    target = os.readlink(f"{directory}/{fd}")
-                    if target in self._unlinked:
-                        self._found_unlinked(pid, int(fd), target)
-                    if target in self._by_name:
-                        self._found_name(pid, int(fd), target)
-                    elif target in self._by_file:
-                        self._found_file(pid, int(fd), target)
-                except OSError:
-                    continue  # closed meanwhile
+                    self._scan_process(pid, directory)
+                finally:
+                    os.close(directory)
+            except (FileNotFoundError, ProcessLookupError, PermissionError):
+                continue  # it ended, or is not ours to look at
             if self._ptys:
                 self._found_terminal(pid)
+
+    def _scan_process(self, pid: int, directory: int) -> None:
+        count = os.fstat(directory).st_size or len(os.listdir(directory))  # the size is 0 before Linux 6.2
+        if not count or (count > _MANY and self._is_irrelevant(pid)):
+            return
+        for fd in os.listdir(directory):
+            try:
+                target = os.readlink(fd, dir_fd=directory)
+                if target in self._unlinked:
+                    self._found_unlinked(pid, int(fd), target)
+                if target in self._by_name:
+                    self._found_name(pid, int(fd), target)
+                elif target in self._by_file:
+                    self._found_file(pid, int(fd), target)
+            except OSError:
+                continue  # closed meanwhile
 
     def _is_irrelevant(self, pid: int) -> bool:
         """Return whether ``pid`` is a file server that can have nothing of the tree. It has a descriptor for each file that it caches."""

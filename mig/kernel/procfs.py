@@ -196,6 +196,8 @@ def may_have_all_addresses(pid: int) -> bool:
 def threads(pid: int) -> list[int]:
     """Return the process's current thread IDs, the main thread first."""
     with _of(pid):
+        if os.stat(f"/proc/{pid}/task").st_nlink == 3:  # two, and one for each thread
+            return [pid]
         tids = sorted(map(int, os.listdir(f"/proc/{pid}/task")))
     return sorted(tids, key=lambda t: t != pid)
 

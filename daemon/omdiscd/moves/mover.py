@@ -235,12 +235,12 @@ class Mover:
         return programs.together(programs.started_here(procfs.tree(s.pid), here)) if here else None
 
     async def obstacles(
-        self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False, by_hand: bool = False
+        self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False, by_hand: bool = False, auto: bool = False
     ) -> tuple[list[str], ProcessFacts | None]:
         """Return every locally known reason against moving ``s`` to ``to``, and the inspection result if ``s`` is a plain process.
 
         ``asker`` is the requester's PID. ``begun`` means that the program has already run, ``store`` that it will only be stored on the
-        target, and ``by_hand`` that a user ordered the move.
+        target, ``by_hand`` that a user ordered the move, and ``auto`` that the balancer did.
         """
         reasons = self.targets.against(to) if to.name != s.home else [r for r in self.targets.against(to) if "accept" not in r]
         if begun and not store:
@@ -251,7 +251,7 @@ class Mover:
             return reasons, None
         if problem := binaries.problem("deputy"):
             reasons = [*reasons, f"{problem}: {installation.remedy('helpers')} on this node"]
-        if not begun:  # its agent inspects it, and no user waits for the list of reasons
+        if not begun or auto:  # its agent inspects it, and no user waits for the list of reasons
             return reasons, None
         try:
             for _ in range(_MAX_INSPECTIONS):
@@ -341,7 +341,7 @@ class Mover:
                     hint="bring the node to which it went, or its network, back: it then resolves itself",
                 )
             has_begun = not frozen and starter is None
-            reasons, _ = await self.obstacles(s, to, asker, begun=has_begun, store=store, by_hand=by_hand)
+            reasons, _ = await self.obstacles(s, to, asker, begun=has_begun, store=store, by_hand=by_hand, auto=auto)
             if reasons:
                 raise CannotMove(f"process {s.pid} ({s.comm}) cannot move to {to.name}; nothing was touched", reasons=reasons)
             saving = self.checkpoints(s.pid) if s.keeper is None and s.parent is None else {}

@@ -127,7 +127,7 @@ class MoveCoordinator:
         what = f"{g.name} could not be moved to {to.name}"
         for attempt in range(TRIES):
             listener.expect(1, to.id, order.begin(g.new_move_id()))
-            ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand))
+            ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand), None if attempt else g.inspection)
             request = partial(self._requests.build, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, g.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self.on_doubt)

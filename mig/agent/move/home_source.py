@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import os
 import random
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,6 +47,8 @@ PLAN = [s for s in Step if s not in (Step.HOLD, Step.DRAIN)]
 
 _LOOKS = 16
 """How often a process is inspected if it keeps opening and closing what it shares with others."""
+_RECENT_S = 0.25
+"""Seconds for which the agent's first inspection serves the move. The freeze checks for later changes in any case."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,8 @@ class HomeContext:
     resources: Resources
     listener: KeeperListener
     by_hand: bool = False
+    inspection: tuple[float, procfs.Targets] | None = None
+    """See :attr:`mig.agent.guest.HomeGuest.inspection`; None if that must be repeated."""
 
 
 class HomeSource(SourceBase):
@@ -179,7 +184,7 @@ class HomeSource(SourceBase):
         a = self.home
         for left in reversed(range(_LOOKS)):
             self.seen = _special(targets := procfs.targets(procfs.tree(a.pid)))
-            is_known = self.held is not None and left == _LOOKS - 1 and not self.facts.reasons  # frozen since the agent inspected it
+            is_known = left == _LOOKS - 1 and not self.facts.reasons and self._is_as_inspected(targets)
             facts = self.facts if is_known else gather(a.pid, by_hand=a.by_hand)
             if facts.reasons:
                 if facts.passing and left:
@@ -198,6 +203,11 @@ class HomeSource(SourceBase):
             facts.uses = NOTHING.text  # the program has not run CPUID yet
         self.facts = facts
         return facts
+
+    def _is_as_inspected(self, targets: procfs.Targets) -> bool:
+        """Return whether the process, which has ``targets`` open, is frozen since the agent inspected it, or still looks the same."""
+        at, before = self.home.inspection or (0.0, None)
+        return self.held is not None or (not self.home.by_hand and before == targets and time.monotonic() - at < _RECENT_S)
 
     async def _capture(self) -> None:
         self.captured = True
