@@ -3,9 +3,9 @@
 #define TLS_H
 #include <openssl/ssl.h>
 
-static inline int any_certificate(int ok, X509_STORE_CTX *store)
+static inline int any_certificate(X509_STORE_CTX *store, void *argument)
 {
-	(void)ok, (void)store;
+	(void)store, (void)argument;
 	return 1; /* TLS proves that the peer has the private key; the owner decides whether the certificate is known */
 }
 
@@ -20,7 +20,9 @@ static inline SSL_CTX *tls_context(const char *path)
 		SSL_CTX_free(c);
 		return NULL;
 	}
-	SSL_CTX_set_verify(c, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, any_certificate);
+	SSL_CTX_set_verify(c, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, NULL);
+	SSL_CTX_set_cert_verify_callback(c, any_certificate, NULL); /* neither end builds a chain for a pinned certificate */
+	SSL_CTX_set_mode(c, SSL_MODE_NO_AUTO_CHAIN);
 	SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
 	SSL_CTX_set_num_tickets(c, 0);
 	SSL_CTX_set_max_cert_list(c, 8 << 10);
