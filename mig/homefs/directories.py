@@ -62,6 +62,8 @@ def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> 
 
 
 def _entry(nodes: NodeTable, parent: int, name: bytes) -> bytes:
+    if nodes.stays_cached(parent, name):
+        return bytes(p.ENTRY_SIZE)
     try:
         return nodes.lookup(parent, name)
     except OSError:

@@ -58,6 +58,11 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             return {node.id for node in self._by_key.values() if node.installed_until > now}
 
+    def stays_cached(self, directory: int, name: bytes) -> bool:
+        """Return whether the host has the entry and attributes of ``name`` for so long that a listing need not renew them."""
+        node = self.by_id.get(self._entries.node((directory, name)))
+        return node is not None and node.attrs_until > time.monotonic() + self._validity.stable_s
+
     def check_not_stale(self, node: Node) -> None:
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
         if self._stale.leads_to(node.id):
