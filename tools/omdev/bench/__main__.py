@@ -128,6 +128,7 @@ def measure_moves(plan: dict[int, int], samples: list[Sample], failures: list[st
                             samples.append(others.measure(who, mib, number))
                         else:
                             samples += lab.journey(nodes, program, mib, number)
+                            samples.append(lab.repeated_move(nodes, program, mib, number))
                     except MigError as e:
                         failures.append("; ".join(e.lines()))
                         _say(failures[-1])

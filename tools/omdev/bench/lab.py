@@ -19,12 +19,12 @@ from omtools.moslab import lab as labs
 from mig.errors import MigError
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
-from omdev.bench.samples import HERE_TO_N2, HOME, ONWARD, Sample
+from omdev.bench.samples import HERE_TO_N2, HOME, ONWARD, REPEATED, Sample
 from omdev.bench.target import START, Diary
 
 _ROUTE = ((HERE_TO_N2, "n2"), (ONWARD, "n3"), (HOME, "home"))
 _STANDS_STILL = "freeze"
-_LOG_LINES = 8
+_LOG_LINES, _USER = 8, 1000
 _MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
 ALL = 120.0
 """Timeout in seconds for all memory to arrive; a GiB takes 9 s at 1 Gbit/s."""
@@ -69,7 +69,7 @@ def _remove_groups(name: str) -> None:
 class Guest:
     """A target that was started in n1 and that we move; use it as a context manager."""
 
-    def __init__(self, lab: labs.Lab, program: Path, mib: int, *more: int, with_: str = "") -> None:
+    def __init__(self, lab: labs.Lab, program: Path, mib: int, *more: int, with_: str = "", uid: int = 0) -> None:
         """Start the target. ``more`` is its number of children and MiB of shared memory; ``with_`` is the interpreter of ``program``, if
         any.
         """
@@ -77,7 +77,7 @@ class Guest:
         node = lab.node("n1")
         tree = ready.tree(lab, node)
         path = f"/var/tmp/bench-{secrets.token_hex(4)}"
-        self.pid = enter.spawn(lab, node, [*([with_] if with_ else []), str(program), str(mib), path, *map(str, more)])
+        self.pid = enter.spawn(lab, node, [*([with_] if with_ else []), str(program), str(mib), path, *map(str, more)], user=str(uid))
         here = procfs.host_pid(procfs.tree(int(lab.pid_file(node).read_text())), self.pid)
         self._pidfd = os.pidfd_open(here)  # its deputy is the same process
         self._diary = Diary(tree / path[1:], lambda: signal.pidfd_send_signal(self._pidfd, signal.SIGUSR1))
@@ -146,6 +146,13 @@ def journey(lab: labs.Lab, program: Path, mib: int, number: int, *more: int) -> 
         except MigError as e:
             e.reasons = [*e.reasons, *_last_words(lab)]
             raise
+
+
+def repeated_move(lab: labs.Lab, program: Path, mib: int, number: int) -> Sample:
+    """Move an ordinary user's target to n2, where a job of that user has just ended. Root's guests get no helpers on standby."""
+    with Guest(lab, program, mib, uid=_USER) as guest:
+        run(lab, lab.node("n1"), "sh", "-ec", "mosrun -N n2 true; sleep 0.5", uid=_USER)
+        return guest.move(REPEATED, "n2", number)
 
 
 def _last_words(lab: labs.Lab) -> list[str]:

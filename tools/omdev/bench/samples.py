@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 HERE_TO_N2, ONWARD, HOME = "home to n2", "n2 to n3", "n3 to home"
-OURS = (HERE_TO_N2, ONWARD, HOME)
+REPEATED = "home to n2, on standby"
+"""A first move with the helpers of the same user's previous guest."""
+OURS = (HERE_TO_N2, REPEATED, ONWARD, HOME)
 CRIU, RUNC = "CRIU dump, copy, restore", "runc checkpoint, copy, restore"
 PEERS = (CRIU, RUNC)
 LAZY = "CRIU lazy-pages"
