@@ -15,7 +15,7 @@ SOURCES = {
     "deputy": ("deputy/deputy.c", "deputy/syscalls.h"),
     "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h"),
     "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
-    "mig-cell": ("cell/namespaces/program.c", "cell/namespaces/launch.c", "cell/namespaces/program.h"),
+    "mig-cell": ("cell/namespaces/program.c", "cell/namespaces/create.c", "cell/namespaces/launch.c", "cell/namespaces/program.h"),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c", "mosrun_start.c", "mosrun.h"),
     "pump.so": ("homefs/client/pump.c",),

@@ -30,10 +30,16 @@ def _offsets() -> dict[str, int]:
 
 def offset_children(ahead: Pair) -> None:
     """Put future children into a new time namespace whose clocks are ``ahead`` of ours; nothing on a kernel without time namespaces."""
+    if text := offsets_text(ahead):
+        libc.unshare(libc.CLONE_NEWTIME)
+        _OFFSETS.write_text(text)
+
+
+def offsets_text(ahead: Pair) -> str:
+    """Return the ``timens_offsets`` of a time namespace whose clocks are ``ahead`` of ours; "" on a kernel without time namespaces."""
     if not _OFFSETS.exists():
-        return
-    libc.unshare(libc.CLONE_NEWTIME)
+        return ""
     # Offsets count from the initial namespace, and a new one starts with those of its creator.
     ours = _offsets()
     totals = {name: ours[name] + ns for name, ns in zip(_NAMES, ahead, strict=True)}
-    _OFFSETS.write_text("".join(f"{name} {ns // 10**9} {ns % 10**9}\n" for name, ns in totals.items()))
+    return "".join(f"{name} {ns // 10**9} {ns % 10**9}\n" for name, ns in totals.items())

@@ -53,7 +53,7 @@ class Worker(Message, op="worker", by="the cell"):
 
 @record(frozen=True, kw_only=True)
 class Pivoted(Message, op="pivoted", by="the cell"):
-    """The cell has pivoted its root to the guest's file system."""
+    """The cell has pivoted its root to the guest's file system. For a start by exec, the keeper has done that and sends this."""
 
 
 # -- the restore ----------------------------------------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class Continued(Message, op="continued", by="the cell"):
 
 @record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the cell"):
-    """The terminal command succeeded."""
+    """The terminal command succeeded, or the cell of a start by exec is ready for its mounts."""
 
 
 @record(frozen=True, kw_only=True)

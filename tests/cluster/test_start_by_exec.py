@@ -60,6 +60,15 @@ def test_the_program_inherits_the_same_as_at_home(lab: Any, line: str) -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("line", ["(@); :", "set -m; true | (@)", "set -m; ( (@); exit)", "set -m; true | ( (@); exit)"])
+def test_it_has_the_parent_group_and_session_that_mosrun_had(lab: Any, line: str) -> None:
+    show, began = 'read -a f < /proc/self/stat; echo "${f[0]} ${f[*]:3:3}"', time.time()
+    done = lab.run("n1", line.replace("@", f"{show}; exec mosrun -N n2 bash -c '{show}'"), USER, check=True)
+    here, there = done.stdout.splitlines()
+    assert (there, last_mode(lab, began)) == (here, "exec")
+
+
+@pytest.mark.thorough
 def test_it_keeps_what_a_login_has_given_it_and_files_that_it_could_not_open(lab: Any) -> None:
     login = f"echo {USER} > /proc/self/loginuid; install -m 600 in secret; exec 4<secret"
     rights = "--groups 2000,2001 --inh-caps +wake_alarm --ambient-caps +wake_alarm --bounding-set -net_raw"

@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Any, Self
 
 from mig import paths, timeouts, wire
-from mig.cell.namespaces import init, launch, program, sandbox
+from mig.cell.namespaces import create, init, launch, program, sandbox
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.senders import Senders
@@ -107,12 +107,13 @@ class Cell:
         Call this from the main thread before other threads exist: it forks, and the cell dies with the calling thread. The descriptors
         in ``spec.externals`` are closed, also on error. Raises :class:`CellError` naming the failed step, and leaves nothing behind.
         """
-        layout.rpc()  # imported once here, not in each process of the cell
-        layout.image("ghost_file")
-        ttys.warm_up()
-        warmup.made()
-        mapped_files.warm_up()
-        connections.warm_up()
+        if not spec.starts:
+            layout.rpc()  # imported once here, not in each process of the cell
+            layout.image("ghost_file")
+            ttys.warm_up()
+            warmup.made()
+            mapped_files.warm_up()
+            connections.warm_up()
         top = CellGroup(spec.cgroup)
         own, guest = Cgroup(top.path / "own"), Cgroup(top.path / "guest")
         of_home = {os.fstat(g.fd).st_ino for g in spec.ends} if spec.mode == "home" else set()
@@ -125,9 +126,14 @@ class Cell:
             control, control_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             tty_sock, tty_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             keeper, senders = os.getpid(), Senders(own)
-            middle = os.fork()
-            if middle == 0:
+            if spec.starts:
+                sockets = program.Duties(control_far.fileno(), terminal=tty_far.fileno(), signals=senders.far.fileno())
+                middle = create.spawn(spec, own.path, guest.path, sockets)
+            elif (middle := os.fork()) == 0:
                 init.run(spec, keeper, own, guest, control_far, tty_far, senders.far.fileno())
+        except CellError:
+            top.remove()
+            raise
         except OSError as e:
             top.remove()
             raise CellError("fork", str(e)) from e
@@ -148,7 +154,7 @@ class Cell:
     def _prepare(self) -> None:
         limit = timeouts.CELL()
         self._control.settimeout(limit)
-        waiting = {c.Init.op, c.Worker.op, c.Pivoted.op}
+        waiting = {c.Init.op, c.Worker.op, c.Done.op if self.spec.starts else c.Pivoted.op}
         while waiting:
             try:
                 packet, fds, _, _ = socket.recv_fds(self._control, MAX_PACKET, 4)
@@ -164,6 +170,9 @@ class Cell:
                     self._worker = pid
                     if (worker := procfs.host_pid(self.processes(), pid)) not in self.guest_cgroup.procs() and not self.spec.starts:
                         self.guest_cgroup.add(worker)  # the guest will be created in this group
+                case c.Done():
+                    self.tty_masters = create.mount(self.spec, self.init_pid, self.guest_cgroup.path)
+                    send_packet(self._control, c.Pivoted())
                 case c.Pivoted():
                     self.sandbox_fds = fds
                 case _:

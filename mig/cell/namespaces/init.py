@@ -1,4 +1,4 @@
-"""Build a cell from inside: the process that the keeper forks creates PID 1 and the placeholder processes.
+"""Build the cell for a restore from inside: the process that the keeper forks creates PID 1 and the placeholder processes.
 
 ::
 
@@ -10,8 +10,7 @@
 The leader and the parent may be one process, or init itself. If the parent is PID 1 and the leader is not, the leader forks CRIU with
 ``CLONE_PARENT``, so that CRIU and the guest are in the leader's session but are children of init.
 
-A process that has only to wait from then on executes ``mig-cell`` (:mod:`mig.cell.namespaces.program`). For a start by exec, the process
-that would fork CRIU does so at once, and creates the guest itself (:mod:`mig.cell.namespaces.launch`).
+A process that has only to wait from then on executes ``mig-cell`` (:mod:`mig.cell.namespaces.program`).
 
 All modules must be imported up front: after pivot_root, imports would read another machine's files.
 """
@@ -31,7 +30,7 @@ from mig.cell.namespaces import ancestors, mounts, parent, processes, sandbox, t
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
-from mig.cell.namespaces.processes import fork_as, next_pid
+from mig.cell.namespaces.processes import fork_as
 from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
@@ -125,7 +124,6 @@ class Init:
         self.program = Program()
         self.slave = -1
         self.reports = -1
-        self.launches = False
         self.root = ""
         self.step = "setup"
 
@@ -171,13 +169,7 @@ class Init:
         if spec.pids:
             own, link = spec.pids
             duties = duties._replace(pids=link, cursor=cursor, first=own.first, last=own.last)
-        self._execute(paths.CELL, duties)
-
-    def _execute(self, name: str, duties: Duties) -> None:
-        """Execute ``mig-cell``. That closes our copies of the guest's pipe ends, unless it has yet to pass them on."""
-        if self.launches:
-            self.program.execute(name, duties._replace(launches=self.worker_cgroup), self.spec.given_fds)
-        self.program.execute(name, duties)
+        self.program.execute(paths.CELL, duties)
 
     def _duties(self, guest: int) -> Duties:
         """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
@@ -190,7 +182,7 @@ class Init:
 
     def _fork_ancestors(self, layout: Ancestors, up: int) -> None:
         """Fork the session leader and the parent, unless init has those roles. They fork the remaining processes."""
-        if layout.parent == INIT and not self.spec.starts:
+        if layout.parent == INIT:
             self.launch = self._launch(layout)
         if layout.leader == INIT:
             self._lead(layout)
@@ -231,7 +223,7 @@ class Init:
             os.write(up, b"1")
         self._accept_signals()
         os.close(up)
-        self._execute(paths.CELL, self._duties(0))
+        self.program.execute(paths.CELL, self._duties(0))
 
     def _run_parent(self, layout: Ancestors, up: int) -> None:
         """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
@@ -246,7 +238,7 @@ class Init:
         if layout.joins:
             os.setpgid(0, layout.joins)
         self.step = "CRIU"
-        self.launch = None if self.spec.starts else self._launch(layout)
+        self.launch = self._launch(layout)
         self._start_worker(layout, sibling=False)
         worker = self._await_worker(layout)
         self._accept_signals()
@@ -255,7 +247,7 @@ class Init:
         self.step = "restore"
         if worker is not None:
             parent.restore(self.spec, worker, self.control, self.tty_control, self.sandbox)
-        self._execute(_FOSTER, self._duties(self.spec.facts.pid))
+        self.program.execute(_FOSTER, self._duties(self.spec.facts.pid))
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
@@ -285,11 +277,7 @@ class Init:
         return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox)
 
     def _start_worker(self, layout: Ancestors, *, sibling: bool) -> None:
-        if self.launch is None:
-            self.launches = True
-            next_pid(layout.worker)
-            send_packet(self.control, messages.Worker(pid=os.getpid()))
-            return
+        assert self.launch is not None
         self.launch.fork(self.worker_cgroup, sibling=sibling, pass_fds=self.spec.given_fds)
         if self.spec.placeholders is not None:  # only now are new PIDs taken from the cell's range
             self._fork_spawner(self.spec.placeholders.link, layout.group)

@@ -49,13 +49,20 @@ def mount_all(spec: CellSpec, guest_cgroup: Path) -> str:
             # an instance of its own: only there a terminal can have the number that the real one has outside
             libc.mount("devpts", "/dev/pts", "devpts", 0, _DEVPTS)
         return ""
+    root = mount_remote(spec, guest_cgroup)
+    libc.mount("proc", "/proc", "proc")  # pid 1 works with the cell's processes before the root changes
+    return root
+
+
+def mount_remote(spec: CellSpec, guest_cgroup: Path, proc: Path | None = None) -> str:
+    """Create the mounts below a cell's future root on a host, and return that. A caller outside its PID namespace brings ``proc``."""
     root = spec.root
     if not os.path.ismount(root):
         raise CellError("mounts", f"{root} is not a mount point: home's files are not there")
     if spec.facts.has_view:
         root = _empty_root(spec.work / "empty")
     shm = _homes_shm(root)
-    libc.mount("proc", root + "/proc", "proc")
+    libc.mount(proc or "proc", root + "/proc", "proc", libc.MS_MOVE if proc else 0)
     if any(e.x11 for e in spec.facts.externals):
         _no_segments(root + "/proc")
     harden(root + "/proc")
@@ -71,8 +78,6 @@ def mount_all(spec: CellSpec, guest_cgroup: Path) -> str:
         os.close(shm)
     if os.path.exists(KDAT):  # CRIU makes it only where /run is a tmpfs
         libc.mount(KDAT, root + KDAT, None, libc.MS_BIND)
-    # pid 1 works with the cell's processes before the root changes
-    libc.mount("proc", "/proc", "proc")
     return root
 
 

@@ -1,6 +1,7 @@
 /* mig-cell: the program that a cell's own processes execute once they have only to wait. As forks of the keeper they would take 4 MiB each.
  *
  *   mig-cell NAME NUMBER...     occupy a PID, and do the duties of `struct duties`, whose fields are the numbers (program.py)
+ *   mig-cell NAME NUMBER... PLAN...    first create a whole cell, whose processes share those duties (create.c)
  *
  * NAME is the name in ps. Messages are packets of msgpack, as mig/messages/cell.py and mig/messages/children.py define them. All signals
  * except SIGCHLD are already ignored.
@@ -26,23 +27,7 @@
 
 #include "program.h"
 
-/* A descriptor is -1, and a PID 0, where this process has no such duty. */
-static struct duties {
-	int control;    /* the socket on which the state changes of the child `guest` are reported */
-	int guest;
-	int leader;     /* a child that leads the session of the guest's terminal */
-	int terminal;   /* the socket for requests to change the foreground group of `slave` */
-	int slave;
-	int foreground; /* the guest's last foreground group */
-	int background; /* a group outside the guest, made on demand */
-	int pids;       /* the socket for PID ranges and for reports on `cursor`, the cell's ns_last_pid */
-	int cursor;
-	int first, last; /* the current PID range */
-	int reports;    /* in a part's cell: the socket on which signals from the guest are reported; all signals are blocked */
-	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
-	int launches;   /* the cgroup in which to start the guest by exec when the keeper says so on `control` */
-	int signals;    /* the socket, shared by all of the cell's own processes, for orders to signal the guest */
-} my;
+struct duties my;
 
 /* -- children ----------------------------------------------------------------------------------------------------------------------- */
 
@@ -326,14 +311,14 @@ static void read_signals(int signals)
 int main(int argc, char **argv)
 {
 	int numbers[sizeof my / sizeof(int)], count = sizeof numbers / sizeof *numbers;
-	if (argc != 2 + count) {
-		fprintf(stderr, "usage: mig-cell NAME NUMBER... (started by a keeper)\n");
-		return 2;
-	}
+	if (argc < 2 + count)
+		usage();
 	prctl(PR_SET_NAME, argv[1]);
 	for (int i = 0; i < count; i++)
 		numbers[i] = atoi(argv[2 + i]);
 	memcpy(&my, numbers, sizeof my);
+	if (argc > 2 + count)
+		create_cell(argv + 2 + count);
 	state.first = state.highest = previous = my.first;
 	if (getpid() == 1) { /* an exec that gains capabilities clears the signal */
 		struct pollfd keeper = {.fd = my.control};

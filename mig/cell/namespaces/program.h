@@ -1,4 +1,4 @@
-/* What the files of mig-cell share: the packets of msgpack that it exchanges with the keeper. */
+/* What the files of mig-cell share: its duties, and the packets of msgpack that it exchanges with the keeper. */
 #include <errno.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -8,8 +8,35 @@
 #include <sys/time.h>
 #include <unistd.h>
 
+/* A descriptor is -1, and a PID 0, where this process has no such duty. */
+extern struct duties {
+	int control;    /* the socket on which the state changes of the child `guest` are reported */
+	int guest;
+	int leader;     /* a child that leads the session of the guest's terminal */
+	int terminal;   /* the socket for requests to change the foreground group of `slave` */
+	int slave;
+	int foreground; /* the guest's last foreground group */
+	int background; /* a group outside the guest, made on demand */
+	int pids;       /* the socket for PID ranges and for reports on `cursor`, the cell's ns_last_pid */
+	int cursor;
+	int first, last; /* the current PID range */
+	int reports;    /* in a part's cell: the socket on which signals from the guest are reported; all signals are blocked */
+	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
+	int launches;   /* the cgroup in which to start the guest by exec when the keeper says so on `control` */
+	int signals;    /* the socket, shared by all of the cell's own processes, for orders to signal the guest */
+} my;
+
+/* Create the cell that `words` describe (create.c). Returns in each of its processes, with `my` reduced to the duties of that. */
+void create_cell(char **words);
+
 /* Handle the keeper's next message about a start by exec (launch.c). Return `cgroup`, or -1 if no more will come. */
 int serve_launch(int control, int cgroup);
+
+static inline _Noreturn void usage(void)
+{
+	fprintf(stderr, "usage: mig-cell NAME NUMBER... (started by a keeper)\n");
+	exit(2);
+}
 
 static inline void die(const char *what)
 {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from typing import NamedTuple, NoReturn
 
 from mig import binaries, installation, paths
@@ -30,6 +29,10 @@ class Duties(NamedTuple):
     launches: int = -1
     signals: int = -1
 
+    def descriptors(self) -> set[int]:
+        """Return the descriptors among the fields."""
+        return {self.control, self.terminal, self.slave, self.pids, self.cursor, self.reports, self.launches, self.signals} - {-1}
+
 
 def check() -> None:
     """Raise :class:`CellError` if the program is missing or of another version."""
@@ -43,12 +46,10 @@ class Program:
     def __init__(self) -> None:
         self._directory = os.open(paths.libexec(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
-    def execute(self, name: str, duties: Duties, keep: Iterable[int] = ()) -> NoReturn:
-        """Execute the program under ``name``, with only the descriptors of ``duties`` and ``keep``. Raises ``OSError``."""
+    def execute(self, name: str, duties: Duties) -> NoReturn:
+        """Execute the program under ``name``, with only the descriptors of ``duties``. Raises ``OSError``."""
         libc.close_range(3, flags=libc.CLOSE_RANGE_CLOEXEC)
-        links = duties.control, duties.terminal, duties.pids, duties.reports, duties.signals
-        for fd in (*links, duties.slave, duties.cursor, duties.launches, *keep):
-            if fd >= 0:
-                os.set_inheritable(fd, True)
+        for fd in duties.descriptors():
+            os.set_inheritable(fd, True)
         # by its file name, which the kernel shows until the program has named itself: guests recognize a cell by the name of its init
         syscalls.execveat(self._directory, paths.CELL, [paths.CELL, name, *map(str, duties)])
