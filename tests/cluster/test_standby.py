@@ -132,7 +132,24 @@ def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
     assert held(f"{AT}/", "/#") == []
     lab.run("n1", f"cd {AT}; flock -n lock true && echo new | dd status=none oflag=nonblock of=a.h && umount fs", check=True)
     assert away(lab, "cat a.h; ls fs") == "new\n"
-    lab.wait_for(lambda: not held("/usr", "/var", "/etc"), "the system's files are parked too")
+    lab.wait_for(lambda: not held("/var", "/etc"), "the system's files are parked too, except installed software")
+
+
+@pytest.mark.thorough
+def test_installed_software_stays_cached_and_coherent_until_its_timeout(lab: Any) -> None:
+    def held(prefix: str) -> bool:
+        return any(to.startswith(prefix) for its in procfs.targets(procfs.tree(*idle(lab, "n1"))).values() for to in its.values())
+
+    top = "/usr/include/standby-installed"
+    lab.run("n1", f"mkdir {top}; cd {top}; echo one | tee a.h b.py; touch -d 2001-01-01 * .; sleep 0.1", check=True)
+    show = f"cd {top}; for _ in 1 2 3; do cat a.h b.py c.h 2>&1 || :; stat -c %s *; done"
+    away(lab, show)
+    for change in ("echo two 1<> a.h; echo more >> b.py; echo new > c.h", "mv c.h a.h"):
+        lab.wait_for(lambda: not held("/var"), "the other files are parked")
+        assert held(top)
+        lab.run("n1", change, cwd=top, check=True)
+        assert away(lab, show) == lab.run("n1", show, USER).stdout, change
+    lab.wait_for(lambda: not held("/usr"), "installed software is parked")
 
 
 @pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.thorough)])
@@ -144,7 +161,7 @@ def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(la
         "chmod 644 a.h; rm missing.h", "chmod 700 d", "chmod 755 d; mount -t tmpfs none d", "umount d", "mount --bind e d", "umount d",
         "ln -sfn d/b.h link.h", "ln a.h e/twin; echo 6 >> e/twin", "rm -r d; echo 7 > d", "cp /bin/false program",
     ]  # fmt: skip
-    make = "mkdir d; echo one > a.h; echo b > d/b.h; ln -s a.h link.h; cp /bin/true program; sleep 0.1"
+    make = "mkdir d; echo one > a.h; echo b > d/b.h; ln -s a.h link.h; cp /bin/true program; touch -hd 2001-01-01 . * d/*; sleep 0.1"
     lab.run("n1", f"mkdir {top}; cd {top}; {make}", check=True)
     use = "for _ in 1 2 3; do cat a.h d/b.h missing.h link.h || :; ./program || echo no; done 2>&1"
     show = f"cd {top}; {use}; stat -c '%n %s %a' *; stat -c %i [!d]*"  # the root of a tmpfs has a number that is taken

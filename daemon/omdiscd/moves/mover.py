@@ -235,7 +235,15 @@ class Mover:
         return programs.together(programs.started_here(procfs.tree(s.pid), here)) if here else None
 
     async def obstacles(
-        self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False, by_hand: bool = False, auto: bool = False
+        self,
+        s: Subject,
+        to: NodeInfo,
+        asker: int = 0,
+        *,
+        begun: bool = True,
+        store: bool = False,
+        by_hand: bool = False,
+        auto: bool = False,
     ) -> tuple[list[str], ProcessFacts | None]:
         """Return every locally known reason against moving ``s`` to ``to``, and the inspection result if ``s`` is a plain process.
 
