@@ -23,9 +23,9 @@ _DELAY_US = 400
 _OPENSSH = Path(sys.prefix) / "logins"  # see omdev.setup.unpacked; empty if the machine has OpenSSH installed
 
 _ACCOUNT = f"""
+# No ldconfig: it would put ld.so.cache on the node's tmpfs, where a host must read it again for each process.
 if [ -d {_OPENSSH}/usr ]; then
-    for part in {_OPENSSH}/usr/*bin {_OPENSSH}/usr/lib; do cp -r --remove-destination $part /usr; done
-    ldconfig
+    for part in {_OPENSSH}/usr/*bin {_OPENSSH}/usr/lib; do cp -r --preserve=timestamps --remove-destination $part /usr; done
 fi
 id sshd || useradd -r -d /run/sshd -s /usr/sbin/nologin sshd
 useradd -o -m -u {UID} -s /bin/bash -p '*' away
