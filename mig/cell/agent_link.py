@@ -14,9 +14,12 @@ from mig import timeouts, wire
 from mig.cell import wall_clock
 from mig.criu.opened_paths import opened, sockets
 from mig.kernel import clocks
-from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused
+from mig.kernel.ready import readable
+from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused, RootExit, Stopped
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
+from mig.messages.semaphores import Exchange
+from mig.messages.split import RelativeSignal
 from mig.model import NodeInfo
 from mig.tasks import wait_for
 from mig.trust import links
@@ -27,6 +30,8 @@ M = TypeVar("M", bound=Message)
 
 _MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
 """Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
+_NEWS = (Exchange, Exit, RelativeSignal, RootExit, Stopped)
+"""The messages by which a guest may tell others that it has closed a locked file."""
 
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
@@ -41,6 +46,9 @@ class AgentLink:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
+        self._first_lock, theirs = socket.socketpair()
+        with theirs:
+            links.ignore_releases(sock, theirs.fileno())
         self._lock = asyncio.Lock()
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}
         self.wall_skew_ns = 0
@@ -52,6 +60,8 @@ class AgentLink:
         The relay holds a message until home has the guest's earlier writes, and drops it if the mount ends first. The keeper ends the
         mount after its last message, so for that one this waits.
         """
+        if isinstance(m, _NEWS) and self._first_lock.fileno() >= 0 and readable(self._first_lock.fileno(), seconds=0):
+            await links.released()
         try:
             async with self._lock:
                 await wire.asend(self.sock, **m.to_map())
@@ -120,3 +130,4 @@ class AgentLink:
     def close(self) -> None:
         """Close the connection. Idempotent."""
         self.sock.close()
+        self._first_lock.close()

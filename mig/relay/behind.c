@@ -455,7 +455,7 @@ void behind_output(struct conn *c)
 
 void behind_notify(int fd)
 {
-	if (!mount || written <= confirmed) {
+	if (!mount || (has_locks ? promised : written) <= confirmed) {
 		close(fd);
 		return;
 	}

@@ -336,14 +336,6 @@ static int is_changing(struct cache *k, uint64_t node)
 	return 0;
 }
 
-int cache_follows_release(const struct cache *k, const struct fuse_in_header *in)
-{
-	for (const struct entry *e = k ? k->waiting : NULL; e; e = e->next)
-		if (e->in.opcode == FUSE_RELEASE && e->in.nodeid == in->nodeid && e->in.unique < in->unique)
-			return 1;
-	return 0;
-}
-
 size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 {
 	struct cache *k = c->cache;
@@ -369,7 +361,7 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	if (changes[0])
 		update_listing(k, &in, body, size, first);
 	struct listing *unlinks = in.opcode == FUSE_UNLINK || in.opcode == FUSE_RMDIR ? listing_of(k, in.nodeid) : NULL;
-	if (cacheable || changes[0] || unlinks || is_readdir || in.opcode == FUSE_RELEASE) {
+	if (cacheable || changes[0] || unlinks || is_readdir) {
 		struct entry *e = malloc(sizeof *e + (cacheable ? size : 0));
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */

@@ -3,6 +3,7 @@
  * The kernel asks for security.capability before the first write to a file and after each refresh of its attributes, and isatty(3) sends
  * a terminal ioctl for each file that Python opens. Neither reply can be cached, and each would cost a round trip.
  */
+#include "relay.h"
 #include "fuse.h"
 #include <errno.h>
 #include <fcntl.h>
@@ -14,6 +15,7 @@
 int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size)
 {
 	struct fuse_out_header out = {sizeof out + size, -error, unique};
+	release_order_reply(&out);
 	return writev(device, (struct iovec[]){{&out, sizeof out}, {(void *)body, size}}, 2) == (ssize_t)out.len;
 }
 

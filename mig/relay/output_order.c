@@ -6,8 +6,8 @@
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
  * writes, packets and pipes, which are seldom a signal.
  *
- * The same queue holds a non-blocking lock request until earlier RELEASEs of its file are answered. close(2) does not wait for those, so
- * the request could overtake them on another connection, and fail because of a lock that the guest has given up.
+ * The same queue holds such a change, or a non-blocking lock request, until the earlier RELEASEs that free a lock are answered
+ * (release_order.c). close(2) does not wait for those, so the request could overtake them on another connection.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -29,7 +29,7 @@ enum { NO_SIGNAL, UNLIKELY_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
 struct held {
 	struct held *next;
 	struct conn *conn; /* only the device from which it was read takes its reply */
-	uint64_t ticket;
+	uint64_t ticket, unique; /* 0: it does not wait for output, or for a RELEASE */
 	size_t size;
 	unsigned char message[];
 };
@@ -125,6 +125,11 @@ static int classify(const struct fuse_in_header *in, const unsigned char *body, 
 	return NO_SIGNAL;
 }
 
+static int is_guest(const struct fuse_in_header *in)
+{
+	return in->uid || (keeper_pid && in->pid != keeper_pid);
+}
+
 /* Return how strictly the request, packets or frames must wait; NO_SIGNAL: not at all. */
 static int must_wait(const struct conn *c, const unsigned char *message, size_t n)
 {
@@ -136,26 +141,41 @@ static int must_wait(const struct conn *c, const unsigned char *message, size_t 
 	memcpy(&in, message, sizeof in);
 	if (in.opcode == FUSE_INTERRUPT) /* it must not overtake its request */
 		return first ? POSSIBLE_SIGNAL : NO_SIGNAL;
-	int is_guest = in.uid || (keeper_pid && in.pid != keeper_pid);
 	int kind = classify(&in, message + sizeof in, n - sizeof in);
-	if (!kind || keeper < 0 || !is_guest || !poll(polled, POLLED, 0))
+	if (!kind || keeper < 0 || !is_guest(&in) || !poll(polled, POLLED, 0))
 		return NO_SIGNAL;
 	return kind == UNLIKELY_SIGNAL && is_log(in.nodeid) ? NO_SIGNAL : kind;
 }
 
-static int awaits_release(const struct conn *c, const unsigned char *message, size_t n)
+/* Return the unique number of a request that must wait for an earlier RELEASE, or else 0. */
+static uint64_t awaits_release(const struct conn *c, const unsigned char *message, size_t n)
 {
-	struct fuse_in_header in;
-	if (c->fuse != FUSE || n < sizeof in)
+	struct {
+		struct fuse_in_header in;
+		uint32_t flags;
+	} m = {0};
+	if (c->fuse != FUSE || n < sizeof m.in)
 		return 0;
-	memcpy(&in, message, sizeof in);
-	return (in.opcode == FUSE_SETLK || in.opcode == FUSE_GETLK) && was_locked[in.nodeid % NODES] && cache_follows_release(c->cache, &in);
+	memcpy(&m, message, n < sizeof m ? n : sizeof m);
+	if (!release_order_precedes(m.in.unique))
+		return 0;
+	switch (m.in.opcode) {
+	case FUSE_SETLK: case FUSE_GETLK:
+		return m.in.unique;
+	case FUSE_RELEASE:
+		return release_order_frees_lock(m.in.unique) ? m.in.unique : 0;
+	case FUSE_OPEN: /* a loop that opens, locks and closes a file would pay a round trip each time */
+		if (!(m.flags & O_TRUNC))
+			return 0;
+	}
+	return is_guest(&m.in) && classify(&m.in, message + sizeof m.in, n - sizeof m.in) ? m.in.unique : 0;
 }
 
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 {
-	int is_early = awaits_release(c, message, n), kind = must_wait(c, message, n);
-	if (!kind && !is_early)
+	uint64_t unique = awaits_release(c, message, n);
+	int kind = must_wait(c, message, n);
+	if (!kind && !unique)
 		return 0;
 	struct held *h = malloc(sizeof *h + n), **last = &first;
 	if (!h)
@@ -165,7 +185,7 @@ int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 	if (kind == SIGNAL)
 		strict = wanted;
 	c->is_held = c->fuse != FUSE;
-	*h = (struct held){NULL, c, kind ? wanted : 0, n};
+	*h = (struct held){NULL, c, kind ? wanted : 0, unique, n};
 	memcpy(h->message, message, n);
 	while (*last)
 		last = &(*last)->next;
@@ -174,19 +194,30 @@ int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 	return 1;
 }
 
+/* Return the link to the first request that may pass. A RELEASE overtakes those that wait for output, which may be waiting for it. */
+static struct held **find_next(void)
+{
+	struct held **at = &first;
+	for (struct held *h; (h = *at); at = &h->next)
+		if (h->ticket <= answered && !release_order_precedes(h->unique) && (h == first || release_order_frees_lock(h->unique)))
+			break;
+	return at;
+}
+
 struct conn *output_order_next(void)
 {
-	return first && first->ticket <= answered && !awaits_release(first->conn, first->message, first->size) ? first->conn : NULL;
+	const struct held *h = *find_next();
+	return h ? h->conn : NULL;
 }
 
 size_t output_order_take(struct conn *c, unsigned char *message)
 {
-	if (output_order_next() != c)
+	struct held **at = find_next(), *h = *at;
+	if (!h || h->conn != c)
 		return 0;
-	struct held *h = first;
 	size_t n = h->size;
 	memcpy(message, h->message, n);
-	first = h->next;
+	*at = h->next;
 	free(h);
 	c->is_held = 0;
 	for (c = all; c; c = c->next) /* one may have yielded to this request, or have the next */

@@ -19,6 +19,7 @@
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
  *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
+ *   'U', 'K'  Exempt the connection with that number from release_order.c, or close the descriptor when output would pass that.
  *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
  *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.
@@ -149,6 +150,7 @@ static void reap_closed(void)
 		tls_free(c);
 		tunnel_close(c);
 		output_order_drop(c);
+		release_order_stop(c);
 		cache_detach(c);
 		offload_free(c);
 		for (int i = 0; i < 2; i++) {
@@ -290,6 +292,8 @@ static int handle_command(void)
 		return 1;
 	}
 	struct cmsghdr *h = CMSG_FIRSTHDR(&m);
+	if (order.what == 'U')
+		release_order_exempt(find_conn(order.number), h ? *(int *)CMSG_DATA(h) : -1);
 	if (!h || h->cmsg_type != SCM_RIGHTS)
 		return 1;
 	int fds[DESCRIPTORS], given = (h->cmsg_len - CMSG_LEN(0)) / sizeof(int);
@@ -310,6 +314,10 @@ static int handle_command(void)
 	}
 	if (order.what == 'E') {
 		behind_notify(fds[0]);
+		return 1;
+	}
+	if (order.what == 'K') {
+		release_order_notify(fds[0]);
 		return 1;
 	}
 	if (order.what == 'B') {

@@ -57,6 +57,8 @@ struct conn {
 	int accepted;             /* the peer has opened it */
 	int holds_on_demand;      /* its data passes the barrier only at the owner's command */
 	uint64_t ticket;          /* nothing new is sent until the barrier (input or output) has reached this ticket; 0: not held */
+	uint64_t release_mark;    /* likewise, until home has freed the locks of the files closed before it (release_order.c) */
+	int ignores_releases;     /* its data never waits for that */
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
@@ -125,7 +127,7 @@ int barrier_timeout(void);          /* release an overdue ticket; returns the mi
 
 /* behind.c */
 void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */
-void behind_notify(int fd);                /* close fd when all writes so far are confirmed */
+void behind_notify(int fd);                /* close fd when all writes and unlocks so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
 int behind_has(const struct conn *c);      /* whether it belongs to the mount that writes behind */
 int behind_delegates(uint64_t node, uint64_t handle); /* whether writes to it may be answered without home */
@@ -153,6 +155,18 @@ size_t output_order_take(struct conn *c, unsigned char *message); /* that reques
 void output_order_drop(const struct conn *c);              /* the connection is dead */
 void output_order_check(void);                             /* release all if the keeper is silent; call this every few seconds */
 
+/* release_order.c */
+void release_order_request(const unsigned char *message, size_t n); /* it was just read from the device */
+void release_order_drained(void);                  /* the device has no further request */
+void release_order_reply(const void *message);     /* it goes to the device */
+int release_order_frees_lock(uint64_t unique);     /* whether that request is an unanswered RELEASE that may free a lock */
+int release_order_precedes(uint64_t unique);       /* whether an earlier request is */
+void release_order_output(struct conn *c);         /* data or EOF was just read from the owner */
+int release_order_holds(struct conn *c);           /* whether that must still wait; if not, this lets it pass */
+void release_order_notify(int fd);                 /* close fd when output that is read now would pass */
+void release_order_exempt(struct conn *c, int fd); /* never hold c, which may be NULL; close fd, unless it is -1, at the first lock */
+void release_order_stop(const struct conn *c);     /* the connection is dead */
+
 /* cache.c */
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
@@ -160,7 +174,6 @@ uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes w
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
 int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body); /* a reply to this LOOKUP, ACCESS or OPEN */
-int cache_follows_release(const struct cache *k, const struct fuse_in_header *in);      /* an earlier one of its node is unanswered */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */

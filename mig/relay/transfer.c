@@ -80,7 +80,7 @@ static int read_plain(struct conn *c)
 	struct buffer *b = &c->up;
 	unsigned char *to = b->data;
 	size_t room = b->size;
-	if (!c->plain_in && own_timeout(c) && !offload_has_frames(c))
+	if (release_order_holds(c) || (!c->plain_in && own_timeout(c) && !offload_has_frames(c)))
 		return 0;
 	if (behind_excludes(c) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
 		return 0;
@@ -102,6 +102,10 @@ static int read_plain(struct conn *c)
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && !held && c->plain_in == PERHAPS))
 		c->plain_in = 0;
+	if (n > 0 && c->fuse == FUSE && !own && !held)
+		release_order_request(to, n);
+	if (n < 0 && c->fuse == FUSE && errno == EAGAIN)
+		release_order_drained();
 	if (n > 0 && (c->fuse == FUSE || c->fuse == TUN) && !own && !held && output_order_hold(c, to, n))
 		return 1;
 	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = prefetch_request(c, to, n))))
@@ -118,16 +122,17 @@ static int read_plain(struct conn *c)
 		return offload_has_frames(c);
 	barrier_input(c);
 	behind_output(c);
+	release_order_output(c);
 	return 1;
 }
 
 static int upwards(struct conn *c)
 {
 	struct buffer *b = &c->up;
-	int moved = read_plain(c);
+	int moved = read_plain(c), is_held = c->ticket || c->release_mark;
 	if (c->lasting)
 		moved |= lasting_send(c);
-	while (!c->lasting && b->from < b->to && !c->broken && !c->ticket) {
+	while (!c->lasting && b->from < b->to && !c->broken && !is_held) {
 		int n = tls_write(c, b->data + b->from, b->to - b->from);
 		if (!n)
 			break;
@@ -142,7 +147,7 @@ static int upwards(struct conn *c)
 	tunnel_report(c, REPORT_EVERY);
 	if (c->broken)
 		b->from = b->to;
-	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || (!c->ticket && tls_close(c)))) {
+	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || (!is_held && tls_close(c)))) {
 		shutdown(c->tcp, SHUT_WR);
 		c->tls_eof_sent = moved = 1;
 	}
@@ -164,6 +169,8 @@ static int answer_fuse(struct conn *c)
 		if (b->to - b->from < length)
 			break;
 		size_t for_kernel = prefetch_reply(c, b->data + b->from, length);
+		if (for_kernel)
+			release_order_reply(b->data + b->from);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
 		if (for_kernel && write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
 			c->plain_end = c->plain_gone = moved = 1;

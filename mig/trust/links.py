@@ -41,6 +41,7 @@ _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
+_IGNORE_RELEASES, _RELEASED = b"U", b"K"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -284,11 +285,27 @@ def order_output(tickets: int, pipes: int, dirty: int, *, is_root: bool) -> None
 
 async def written() -> None:
     """Wait until home has executed the writes that our relay has acknowledged, or until the mount or the relay has ended."""
+    await _wait(_WRITTEN)
+
+
+def ignore_releases(ours: socket.socket, *first_lock: int) -> None:
+    """Exempt the connection ``ours`` from ``release_order.c``. The relay keeps the descriptor ``first_lock`` until its mount has a lock."""
+    with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
+        if _relay is not None:
+            socket.send_fds(_relay.control, [_ORDER.pack(_number(ours), _IGNORE_RELEASES)], first_lock)  # atomic: a packet
+
+
+async def released() -> None:
+    """Wait until a message to home would find the locks of the guest's closed files free, or until the mount or the relay has ended."""
+    await _wait(_RELEASED)
+
+
+async def _wait(command: bytes) -> None:
     ours, theirs = socket.socketpair()
     with ours:
         with _lock, theirs, contextlib.suppress(ConnectionError):
             if _relay is not None:
-                socket.send_fds(_relay.control, [_ORDER.pack(0, _WRITTEN)], [theirs.fileno()])  # atomic: a packet
+                socket.send_fds(_relay.control, [_ORDER.pack(0, command)], [theirs.fileno()])  # atomic: a packet
         ours.setblocking(False)
         await asyncio.get_running_loop().sock_recv(ours, 1)
 

@@ -145,6 +145,7 @@ class FuseMount:
                 self.pids.append(pump.spawn(device, connection, self.down, self._abort_file))
         if self._carried:
             links.abort_on_death(self._abort_file)
+            links.ignore_releases(self._notify)
         self._notifications = pump.NotificationPump(first, self._notify, self.down, self._generations)
         watcher = threading.Thread(target=self._release_unless_held, name="mount", daemon=True)
         watcher.start()
