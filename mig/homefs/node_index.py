@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 import threading
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection
 
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
@@ -18,6 +19,8 @@ PINNED = 1 << 60
 NAMELESS = 1 << 40
 """Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
 _PATH_MAX = 4096
+_IN_USE = 8
+"""How many of the nodes that a thread has got last it may still be using."""
 
 
 class NodeIndex:
@@ -37,6 +40,7 @@ class NodeIndex:
         self._open = 1
         self._next = ROOT_ID + 1
         self._tick = 0
+        self._in_use: defaultdict[int, deque[int]] = defaultdict(lambda: deque(maxlen=_IN_USE))  # node ids, by thread
         self._lock = threading.RLock()
 
     def get(self, node_id: int) -> Node:
@@ -44,6 +48,7 @@ class NodeIndex:
         node = self.by_id.get(node_id)
         if node is None:
             raise OSError(errno.ESTALE, "the host asks for a node that it has forgotten")
+        self._in_use[threading.get_ident()].append(node_id)
         self._tick += 1
         node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
         if node.fd < 0:
@@ -185,9 +190,11 @@ class NodeIndex:
     def _close_some(self) -> None:
         """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
         idle = sorted((n.used, n.id, n) for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID)
-        # the youngest quarter stays: a request that is being answered in another thread uses its node right now
+        # A stalled thread would find another file under its descriptor's number. Our own nodes are in the youngest quarter, which stays.
+        others = [thread.ident or 0 for thread in threading.enumerate() if thread is not threading.current_thread()]
+        in_use = {number for thread in others for number in list(self._in_use.get(thread, ()))}
         for used, _, node in idle[: len(idle) * 3 // 4]:
-            if node.used == used:  # get() takes no lock, and each close lets other threads run
+            if node.id not in in_use and node.used == used:  # get() takes no lock, and each close lets other threads run
                 fd, node.fd = node.fd, -1
                 os.close(fd)
                 self._open -= 1

@@ -7,6 +7,7 @@ import errno
 import os
 import random
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -56,3 +57,12 @@ def test_a_cycle_of_stale_parents_is_looked_up_again(index: Index) -> None:
     upper.parent = lower.id
     with pytest.raises(OSError, match=rf"Errno {errno.ESTALE}\]"):
         index.get(lower.id)
+
+
+def test_a_stalled_thread_keeps_the_descriptors_that_it_uses(index: Index) -> None:
+    ids = [index.mkdir(ROOT_ID, name).id for name in (b"from", b"to")]
+    with ThreadPoolExecutor(1) as stalled:
+        in_use = {node.fd: node.key[1] for node in stalled.map(index.get, ids)}
+        for number in range(5 * LIMIT):
+            index.mkdir(ROOT_ID, b"%d" % number)
+        assert {fd: os.stat(fd).st_ino for fd in in_use} == in_use
