@@ -332,7 +332,10 @@ class Mount:
         missing = []
         if added or not name:
             missing = self._host_cache.stale_names(directory, name)
-            self.nodes.negatives.break_leases([self.nodes.by_id.get(self.nodes.number(directory) or 0)])
+            self.nodes.negatives.break_leases([node := self.nodes.by_id.get(self.nodes.number(directory) or 0)])
+            if name and node is not None and node.negative_until and self.operations.expires_only:
+                self.nodes.negatives.note_added(node, name)
+                missing.append(invalidate.stale_file(node.id, attributes_only=True))  # without any message, nothing would be sent
         stale = self.nodes.stale(directory, name, renamed=renamed)
         if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
             self.renames.add(until=until)
@@ -358,6 +361,8 @@ class Mount:
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
         self.invalidator.notify(messages)
+        if added := self.nodes.negatives.take_added():
+            self.invalidator.notify([invalidate.stale_name(*name) for name in added], in_order=False)
         gone = self.nodes.stale_entries(new=True)
         if gone and self.operations.expires_only:
             names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]

@@ -2,12 +2,16 @@
 
 More than half of a compiler's requests search for those.  Invalidating a negative dentry takes its directory's lock, so replies could not
 wait for that.  The directory is leased instead: if it changes, everything that could tell the guest waits until the lease has expired.
+
+The kernel starts a dentry's timeout when the caller of the lookup runs again, which may be after the lease.  So a new name is also
+invalidated.  That caller holds the directory's lock, and the invalidation therefore follows it.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 from collections.abc import Callable, Iterable
 
@@ -28,6 +32,8 @@ class NegativeLeases:
         self._hold = hold
         self.stale_until = -QUIET_S
         """Until when (monotonic) the host may have a negative dentry that is wrong."""
+        self._added: list[tuple[int, bytes]] = []
+        self._lock = threading.Lock()
 
     def grant(self, directory: Node, path: str) -> bool:
         """Lease ``directory`` if only root can change it, and rarely does.  The caller must check afterwards that its name is missing."""
@@ -48,6 +54,17 @@ class NegativeLeases:
         if until > max(self.stale_until, time.monotonic()):
             self.stale_until = until
             self._hold(until)
+
+    def note_added(self, directory: Node, name: bytes) -> None:
+        """Record a new name in a directory that has ever been leased."""
+        with self._lock:
+            self._added.append((directory.id, name))
+
+    def take_added(self) -> list[tuple[int, bytes]]:
+        """Return and forget those names, each with its directory's node id."""
+        with self._lock:
+            added, self._added = self._added, []
+        return added
 
 
 def may_have_changed(directory: Node, st: os.stat_result | None) -> bool:

@@ -27,9 +27,9 @@ def waits(name):
 
 
 @pytest.fixture
-def guest(relay_build, tmp_path):
+def guest(request, relay_build, tmp_path):
     """A guest whose kernel knows that ``usr/d/it.h`` is missing."""
-    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _SYSTEM, writes_behind=True) as g:
+    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _SYSTEM + getattr(request, "param", ""), writes_behind=True) as g:
         (d := g.here / "usr" / "d").mkdir(parents=True)
         (d / "there").write_text("old")
         (g.here / "news").write_text("old")
@@ -65,5 +65,12 @@ def test_a_change_among_lost_events_is_seen(guest):
         time.sleep(0.05)  # the event thread's last read
         for n in range(int(limit.read()) + 100):
             os.utime(guest.here / ("news", "log")[n % 2])
+    (guest.here / "usr" / "d" / "it.h").write_text("new")
+    assert guest.ask("read('usr/d/it.h')") == "new"
+
+
+@pytest.mark.parametrize("guest", ["negative_entries.ARRIVED_S = -protocol.MISSING_S"], ids=["expired"], indirect=True)
+def test_a_dentry_that_outlives_its_lease_is_invalidated(guest):
+    """The kernel starts the timeout when the caller runs again, however late that is."""
     (guest.here / "usr" / "d" / "it.h").write_text("new")
     assert guest.ask("read('usr/d/it.h')") == "new"
