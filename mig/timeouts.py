@@ -174,6 +174,8 @@ INVITED = Silence(30.0)
 """Timeout for the exchange between a joining machine and the node that invited it."""
 FACTS = Silence(5.0)
 """Timeout for a host to report the facts of its guest."""
+ARRIVAL = Silence(30.0)
+"""How long a resumed guest's file request waits for its new keeper's first report. Then it proceeds unchecked, with a warning."""
 
 # -- the steps of a move ----------------------------------------------------------------------------------------------------------
 

@@ -333,7 +333,7 @@ class Agent:
         if not m.orders_output:
             self.externals.warn_of_other_writers(m.proxied, f"{g.row.where} runs an older version")
         self.resources.names.update(k.epoch, [])
-        self.conflicts.on_arrival(m.answers, m.offers)
+        self.conflicts.on_arrival(m)
         if why := m.no_network and (self.resources.network.why_not or m.no_network):
             self.network.network_failed(f"on {g.row.where} it has the host's network and localhost, not home's: {why}")
         if m.offers:

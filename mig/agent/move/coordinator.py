@@ -363,6 +363,8 @@ class MoveCoordinator:
             case home.Accepted(unconfirmed=unconfirmed) if k.epoch > self._guest.life.epoch:
                 if self._hop is not None:
                     self._hop.unconfirmed = unconfirmed
+                if self.order is not None:
+                    self.order.is_accepted = True
                 self._resources.network.goes_on(k.epoch)
                 if self._guest.life.epoch:
                     self._keepers.send(home.Elsewhere())

@@ -37,13 +37,15 @@ class MoveOrder:
         self.held = Cgroup(self.wanted.cgroup) if self.wanted.frozen and self.wanted.cgroup else None
         """The cgroup in which the process is frozen before its first instruction, if ``mosrun`` has started it so."""
         self.mid, self.step = "", "ask"
+        self.is_accepted = False
+        """Whether the destination has reported that it resumes the copy."""
         self.answered = False
         self._later: asyncio.TimerHandle | None = None
 
     @property
     def copy_may_run(self) -> bool:
         """Whether the copy is restored, so that it may be running before its keeper has reported that."""
-        return self.step in _RESTORED
+        return self.is_accepted or self.step in _RESTORED
 
     def begin(self, mid: str) -> str:
         """Record and return the id of an attempt at the move."""

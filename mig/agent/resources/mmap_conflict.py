@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 
-from mig import timeouts, wire
+from mig import losses, timeouts, wire
 from mig.agent.guest import HomeGuest
 from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
@@ -25,7 +25,7 @@ from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Caller, Dying, Mapped, Notice, Offer, StandStill
+from mig.messages.home import Answer, Caller, Dying, Mapped, Notice, Offer, Running, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.tasks import Tasks, wait_for
@@ -40,6 +40,7 @@ WAITS_S = 1.0, 60.0
 """The first and the longest pause, in seconds, for which a guest stays frozen after a failed attempt to bring it home."""
 CHECKPOINTED_WAIT_S = 8.0
 """A job loses its checkpoints when it shares a mapping at home. So it first waits for the other program, until the pause reaches this."""
+_POLL_S = 0.005
 
 
 def describe_missing(path: str) -> str:
@@ -67,6 +68,9 @@ class ConflictResolver:
         self._guest, self._tell, self._obey, self._order, self._is_checkpointed = guest, tell, obey, order, is_checkpointed
         self._can_ask = False  # the guest is away, and its keeper understands our queries
         self._offers = False  # that keeper also binds proxies for home's unix sockets
+        self._always_answers = False  # that keeper ignores no query, as one of version 0.1 may
+        self._epoch = 0  # of that keeper
+        self._doubted: MoveOrder | None = None  # the last move whose keeper has reported too late
         self._numbers = itertools.count(1)
         self._asked: dict[int, asyncio.Future[bool]] = {}
         self._is_coming = False  # true from the freeze until the guest is at home
@@ -88,9 +92,10 @@ class ConflictResolver:
         """Return whether the guest reaches home's files through the file server, or None while it moves."""
         return None if self._guest.life.is_busy else self._can_ask
 
-    def on_arrival(self, can_ask: bool, offers: bool) -> None:
+    def on_arrival(self, m: Running) -> None:
         """Record what the guest's new keeper supports, and answer the queries that are pending at the old one with False."""
-        self._can_ask, self._offers = can_ask, offers
+        self._can_ask, self._offers = m.answers, m.offers
+        self._always_answers, self._epoch = bool(m.orders_output), self._guest.life.epoch
         for answer in self._asked.values():
             if not answer.done():
                 answer.set_result(False)
@@ -128,22 +133,17 @@ class ConflictResolver:
 
     async def _offer(self, files: FileServerLink, m: fileserver_queries.Offer) -> None:
         """Have the keeper bind a proxy for a unix socket of home's, before the guest's lookup of it returns."""
-        done = False
-        if self._offers:
-            offer = Offer(id=next(self._numbers), number=m.number, kind=m.kind)
-            with contextlib.suppress(TimeoutError):
-                done = await wait_for(self._ask(offer), timeouts.FACTS())
+        await self._wait_for_move()
+        done = self._offers and await self._ask_patiently(Offer(id=next(self._numbers), number=m.number, kind=m.kind))
         await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=done).to_map())
 
     async def _ask_caller(self, files: FileServerLink, m: fileserver_queries.Caller) -> None:
-        """Relay a query of :mod:`mig.homefs.callers`. During a move it has a timeout, because an older keeper never answers."""
+        """Relay a query of :mod:`mig.homefs.callers`."""
         await self._wait_for_move()
         on = False
         if self._can_ask:
             size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what == RENAMED else None
-            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path)
-            with contextlib.suppress(TimeoutError):
-                on = await wait_for(self._ask(question), timeouts.FACTS() if self._guest.life.is_busy else None)
+            on = await self._ask_patiently(Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path))
         comes = on and m.what in COMES_HOME
         first = comes and not self._is_coming
         self._is_coming = self._is_coming or comes
@@ -178,10 +178,8 @@ class ConflictResolver:
 
     async def _ask_dying(self, files: FileServerLink, number: int) -> None:
         """Ask the keeper whether its cell is being killed (:mod:`mig.homefs.locks.killed_cell`)."""
-        dies = False
-        if self._can_ask:
-            with contextlib.suppress(TimeoutError):
-                dies = await wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
+        await self._wait_for_move()
+        dies = self._can_ask and await self._ask(Dying(id=next(self._numbers)))
         await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=dies).to_map())
 
     async def _on_missing_file(self, files: FileServerLink, m: fileserver_queries.Lacks) -> None:
@@ -223,11 +221,27 @@ class ConflictResolver:
 
     async def _wait_for_move(self) -> None:
         """Wait for the end of a move whose copy may already run. The query may be the copy's, and must not go to the frozen original's
-        keeper.
+        keeper. Before the commit that keeper may answer after all, because the move may be waiting for the query.
         """
         if self._guest.life.is_moving and (order := self._order()) is not None and order.copy_may_run:
             with contextlib.suppress(TimeoutError):
                 await wait_for(self._guest.until(lambda life: not life.is_moving), timeouts.FACTS())
+        deadline = time.monotonic() + timeouts.ARRIVAL()
+        while (order := self._order()) is not None and order is not self._doubted and self._is_unreported(order):
+            if time.monotonic() > deadline:
+                self._doubted = order
+                what = f"{order.to.name} did not answer after its arrival, so a file operation may have had another result than at home"
+                self.notify(Notice(kind="error", text=f"{what}; {losses.RUN_AGAIN}", prints=True))
+            await asyncio.sleep(_POLL_S)
+
+    def _is_unreported(self, order: MoveOrder) -> bool:
+        """Return whether the guest may be running under a keeper that has yet to report that. A first move can end before it does."""
+        life = self._guest.life
+        if order.wanted.kind == "store" or not (order.is_accepted or order.step == "go"):
+            return False
+        if life.is_moving:
+            return any(epoch > self._epoch for epoch in life.keepers)
+        return not self._epoch and life.epoch in life.keepers and not life.is_stored
 
     async def _has_mapped(self, ino: int, name: str, *, sleeps: bool) -> bool:
         try:
@@ -288,6 +302,14 @@ class ConflictResolver:
         finally:
             self.needs_home = False
         return failure
+
+    async def _ask_patiently(self, question: Offer | Caller) -> bool:
+        """Return the keeper's answer, however late. The query of a restore times out if it goes to a keeper that may never answer."""
+        life = self._guest.life
+        will_answer = self._always_answers and self._epoch == life.epoch and life.epoch in life.keepers
+        with contextlib.suppress(TimeoutError):
+            return await wait_for(self._ask(question), timeouts.FACTS() if life.is_busy and not will_answer else None)
+        return False
 
     async def _ask(self, question: Offer | StandStill | Mapped | Dying | Caller) -> bool:
         """Return the keeper's answer, or False if the guest moves to another cell first."""
