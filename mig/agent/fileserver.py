@@ -166,6 +166,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             return f.MarksForgotten()
         case f.Undo(to=to, directory=directory):
             result = server.undo(to, directory)
+            server.guest_locks.on_restart()
             return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes)
         case f.Park():
             libc.set_name(standby.NAME)

@@ -123,7 +123,7 @@ class Mount:
 
     def _begin(self, server: SharedState) -> None:
         """Create the state that belongs to one guest, and the dispatch table."""
-        dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
+        dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed, server.guest_locks.unconfirmed)
         self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying)
         self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)

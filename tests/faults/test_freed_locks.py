@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 
 import pytest
@@ -29,3 +30,44 @@ def test_only_a_job_with_locks_is_warned(own_lab: Callable[..., LabUnderTest], h
     job.go("b")
     assert job.result() == "ok\n"
     assert sum("file locks were free" in e["reason"] for e in lab.events(HOME, outcome="warning")) == (LOCK in (before, after))
+
+
+def warnings(lab: LabUnderTest) -> int:
+    return sum("file locks were free" in e["reason"] for e in lab.events(HOME, outcome="warning"))
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_a_lock_that_is_freed_while_the_keeper_is_silent(own_lab: Callable[..., LabUnderTest], is_killed: bool) -> None:
+    """The job's own close needs no warning, even if the job is restarted later."""
+    lab = own_lab("--set", "auto=none", nodes=2)
+    text = f"{LOCK}; : > at-a; until [ -e go-a ]; do :; done; exec 9<&-; step b; echo ok > result; : > done"
+    job = Script(lab, "locks", text, "-N", "n2", setup=": > lock")
+    job.at("a")
+    job.save()
+    (row,) = lab.ask("n2", "guests", all=True)["guests"]
+    lab.signal("n2", row["helper"], signal.SIGSTOP)
+    try:
+        kill(lab, "n2", "mig-cell") if is_killed else job.go("a")
+        job.sh("flock lock true")
+    finally:
+        lab.signal("n2", row["helper"], signal.SIGCONT)
+    if not is_killed:
+        job.save()
+        job.kill_host()
+    lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived", was="stored"), "it runs again")
+    job.go("a", "b")
+    assert job.result() == "ok\n"
+    assert warnings(lab) == is_killed
+
+
+def test_a_job_with_locks_is_warned_after_a_reboot(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    job = Script(lab, "locks", f"{LOCK}; step a; echo ok > result; : > done", "-h", setup=": > lock")
+    job.at("a")
+    job.save()
+    lab.kill(HOME)
+    lab.start(HOME)
+    lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived", was="stored"), "it runs again")
+    job.go("a")
+    assert job.result() == "ok\n"
+    assert warnings(lab) == 1

@@ -24,7 +24,7 @@ from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
 from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
 from mig.agent.recovery.job_files import JobFiles
-from mig.agent.resources.fileserver_link import WHO_KILLED, describe_freed_locks
+from mig.agent.resources.fileserver_link import WHO_KILLED
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
@@ -35,6 +35,7 @@ from mig.control_socket import Reply
 from mig.criu.log import CriuKilled
 from mig.deputy.convert import Deputy
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
+from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.kernel import libc, pidfd, procfs, reserve
 from mig.messages import file_server, home, orders, split
 from mig.messages.children import ChildSignal

@@ -27,7 +27,6 @@ from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Root
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.restarter import Restarter, RestartPoint
-from mig.agent.resources.fileserver_link import describe_freed_locks
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
@@ -36,6 +35,7 @@ from mig.checkpoints.receive import CheckpointReceiver
 from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard.state import Guarded
+from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home, orders
@@ -349,7 +349,7 @@ class Checkpoints:
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)
         doubts = list(undone.doubts)
-        if about.boot == g.who.boot and images.locks(img):
+        if images.locks(img):
             doubts.append(describe_freed_locks("it was resumed after its processes at home had ended"))
         for doubt in doubts:
             await g.event("recover", "warning", reason=doubt)

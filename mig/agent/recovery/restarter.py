@@ -12,7 +12,6 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
-from mig.agent.resources.fileserver_link import describe_freed_locks
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, State
@@ -20,6 +19,7 @@ from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
+from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.messages import file_server as f
 from mig.messages import home
 

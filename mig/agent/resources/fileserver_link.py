@@ -24,11 +24,6 @@ WHO_KILLED = "journalctl -k at home shows whether memory ran out"
 """Advice for the user of a guest whose file server was killed."""
 
 
-def describe_freed_locks(cause: str) -> str:
-    """Return the warning for a guest whose locks have ended with its file server."""
-    return f"{cause}, so its file locks were free for a time; check the files that they protect"
-
-
 class FileServerLink:
     """A running ``mig.agent.fileserver``. Hosts connect to its ``port``; its own queries arrive on the socket ``questions``."""
 

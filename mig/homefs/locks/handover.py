@@ -22,6 +22,7 @@ from typing import Protocol
 
 from mig import timeouts
 from mig.homefs.guest import Key
+from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.homefs.locks.ranges import WHOLE, conflict, without
 from mig.kernel import filelocks, libc
 from mig.kernel import syscalls as sc
@@ -120,6 +121,8 @@ class GuestLocks:
         self.lock = threading.RLock()
         self.originals: frozenset[int] = frozenset()
         """Processes at home whose record locks the guest's copy is promised."""
+        self.unconfirmed: set[object] = set()
+        """The closes that may have been caused by the death of the guest's cell (:mod:`.killed_cell`)."""
         self._mounts: list[MountLocks] = []
         self._old: list[OldLocks] = []
         self._left: list[OldLocks] = []
@@ -194,6 +197,12 @@ class GuestLocks:
             if mount in self._mounts and not mount.leaving and not self._old and (old := mount.old_locks()):
                 mount.leaving = True
                 self._left += old
+
+    def on_restart(self) -> None:
+        """Warn if the guest's death may have freed a lock.  Its mounts must have ended."""
+        if self.unconfirmed:
+            self.unconfirmed.clear()
+            self.warn(describe_freed_locks("its host did not answer when its files were closed"), unreliable=False)
 
     def free(self) -> None:
         """Release the locks that were kept for a restart, because the guest is running or will not be restarted."""
