@@ -96,6 +96,8 @@ class Parts:
         self._relatives, self._turn = relatives, asyncio.Lock()
         self._split: _Split | None = None
         self._reports: asyncio.Queue[Message | None] | None = None
+        self._asked: KeeperLink | None = None
+        """The keeper that still owes a ``part``. That names no question, so the next one waits for it."""
         self._relays: dict[int, Relay] = {}
         children.on_scan = self._on_scan
 
@@ -177,8 +179,11 @@ class Parts:
         if problem := binaries.problem(_PROGRAM):
             raise CannotMove(what, reasons=[f"{problem}: {installation.remedy('helpers')} on {g.node.name}"])
         self._reports = asyncio.Queue()
-        await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run))
         try:
+            if self._asked is k:
+                await wait_for(self._next_report(), timeouts.AGENT())
+            self._asked = k
+            await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run))
             answer = await wait_for(self._next_report(), timeouts.AGENT())
         except TimeoutError:
             raise CannotMove(what, reasons=[f"{g.row.where} does not respond, or runs an older version"], hint=whole) from None
@@ -290,6 +295,8 @@ class Parts:
 
     def on_message(self, k: KeeperLink, m: wire.Map) -> bool:
         """Take the message if it is about the split in progress, and return whether it was."""
+        if k is self._asked and m.get("op") == split.Part.op:
+            self._asked = None
         if self._reports is None or k is not self._keepers.current:
             return False
         about_move = (split.HoldPart, split.SyncPart, home.Progress, home.Doubt, home.Moved) if self._split is not None else ()

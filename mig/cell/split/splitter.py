@@ -38,7 +38,8 @@ class Splitter:
             survey = Survey(keeper, asked)
             part = await survey.describe(dry_run=asked.dry_run)
             self._survey = survey
-        except (MigError, OSError) as e:
+        except Exception as e:  # the agent asks nothing more until it has an answer
+            log.info("process %d cannot be split off: %s", asked.pid, e, exc_info=not isinstance(e, (MigError, OSError)))
             part = Part(facts=dataclasses.replace(keeper.facts, reasons=[explain_exception(e).message]))
         await keeper.tell_agent(part)
 
