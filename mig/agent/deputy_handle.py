@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from mig import paths, timeouts
+from mig.agent.children import spawn
 from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.move import held_memory
@@ -23,6 +24,7 @@ from mig.deputy.helper import Helper
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.ptrace import TraceeDied
 from mig.messages.children import ChildSignal
 from mig.migration import robust_locks, starter
 from mig.model import ProcessId
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from mig.agent.move.home_source import HomeSource
 
 log = logging.getLogger(__name__)
+
+_NO_DEATH_SIGNAL = 157, libc.PR_SET_PDEATHSIG, 0  # prctl
 
 
 class DeputyHandle:
@@ -190,10 +194,14 @@ class DeputyHandle:
         return await self._deputy.reach(to, kind)
 
     async def cancel_death_signal(self) -> None:
-        """Call :meth:`DeputyLink.cancel_death_signal` after the conversion."""
+        """Call :meth:`DeputyLink.cancel_death_signal` after the conversion. Raises ``OSError`` if that might kill the deputy."""
         await self._in_place.wait()
-        if (deputy := self.link) is not None:
-            deputy.cancel_death_signal()
+        with contextlib.suppress(ProcessLookupError, TraceeDied):
+            has_own_filter = len({procfs.status(pid).fields.get("Seccomp_filters") for pid in (self.pid, os.getpid())}) > 1
+            if self.link is not None and has_own_filter and not await asyncio.to_thread(spawn.filters_allow, self.pid, _NO_DEATH_SIGNAL):
+                raise PermissionError("its seccomp filter forbids that")
+            if (deputy := self.link) is not None:
+                deputy.cancel_death_signal()
 
     def is_stopped(self) -> bool:
         """Return whether the deputy is stopped by a signal."""

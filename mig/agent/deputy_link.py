@@ -211,10 +211,8 @@ class DeputyLink:
         self._send(link.group_packet(pgid))
 
     def cancel_death_signal(self) -> None:
-        """Cancel the deputy's parent-death signal, unless it has its own seccomp filter, which might kill it for that."""
-        with contextlib.suppress(ProcessLookupError):
-            if len({procfs.status(pid).fields.get("Seccomp_filters") for pid in (self.deputy.pid, os.getpid())}) == 1:
-                self._send(link.no_death_signal_packet())
+        """Cancel the deputy's parent-death signal. Its seccomp filters must allow that call."""
+        self._send(link.no_death_signal_packet())
 
     def kill(self, sig: int) -> None:
         """Send a signal to the deputy, if it still exists."""

@@ -20,6 +20,7 @@ from functools import partial
 
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
+from mig.cell.children import parent_death
 from mig.cell.children.floods import FloodFilter
 from mig.cell.host_source import HostSource, look
 from mig.cell.resources import callers, mmap_conflict
@@ -102,8 +103,10 @@ class Keeper(RunningKeeper):
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
             case home.Successor() as successor:
                 self._take_successor(successor)
-            case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin):
+            case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:
                 await self.guest.wait_until_resumed()
+                if sent.parent_death and not (sig := parent_death.latest(self.tracers.parent_death, self.guest.pid, sig)):
+                    return
                 if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
                     self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
             case children.Covered(pids=pids):

@@ -12,7 +12,7 @@
  *                       D data read from pipe a (none: EOF)   A all data was written to pipe a   B pipe a has no reader
  *              monitor  G signal a was sent to the group (data as for S)   K the reverse deputy was killed, but not its group
  *              to us    W write the data to pipe a   R read from pipe a once   C close pipe a
- *                       Z stop by signal a, unless we have had other than b SIGCONTs
+ *                       Z stop by signal a, unless we have had other than b SIGCONTs   P cancel the signal at our parent's death
  *                       X end as wait status a says; if b, a child goes on with the pipes
  * The layout is mirrored in mig/agent/split/relay.py. */
 
@@ -157,6 +157,8 @@ static void serve_link(void)
 		finish(sc(GETPID, 0, 0, 0, 0) == pid ? SIGKILL : 0);
 	if (packet.op == 'Z')
 		stop(packet.a, packet.b);
+	else if (packet.op == 'P')
+		sc(PRCTL, PR_SET_PDEATHSIG, 0, 0, 0);
 	else if (packet.op == 'X') {
 		end_monitor();
 		if (!packet.b || sc(CLONE, SIGCHLD, 0, 0, 0))

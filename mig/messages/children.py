@@ -95,6 +95,8 @@ class ChildSignal(Message, op="child signal", by="the agent"):
     sender: int = 0
     """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
     origin: Origin | None = None
+    parent_death: bool | None = None
+    """It is the root's parent-death signal, which the root may have changed or cancelled meanwhile."""
 
 
 @record(frozen=True, kw_only=True)
@@ -121,7 +123,7 @@ class Probed(Message, op="probed", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
-class ParentDeathSignal(Message, op="parent death signal", by="the keeper"):
+class ParentDeathSignal(Message, op="parent death signal", by="the keeper, and a part's agent"):
     """The guest's root has asked for this signal at the death of its parent (``PR_SET_PDEATHSIG``), or with 0 for none."""
 
     sig: int

@@ -65,6 +65,16 @@ class Offer(Message, op="offer part", by="the guest's agent"):
     """The agent's descriptor of the link to the child's deputy."""
     relatives: list[int] = field(default_factory=list)
     """The other processes of the job, as far as the guest's agent knows them."""
+    watches_parent: bool | None = None
+    """Whether the guest's agent answers ``parent death signal`` with ``orphaned``."""
+
+
+@record(frozen=True, kw_only=True)
+class Orphaned(Message, op="orphaned", by="the guest's agent"):
+    """The part's parent has exited."""
+
+    is_late: bool = False
+    """Whether it had before the part's first ``parent death signal``."""
 
 
 @record(frozen=True, kw_only=True)

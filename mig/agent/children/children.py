@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import signal
@@ -326,7 +327,7 @@ class Children:
         """Send a signal to the keeper, or queue it while the guest is being moved, stored or restarted."""
         if self._is_shutdown(m.sig):
             return
-        without_sender = ChildSignal(pid=m.pid, sig=m.sig, origin=m.origin)
+        without_sender = dataclasses.replace(m, sender=0)
         for pids, signals in self._checkpoints.values():
             if m.pid in pids:
                 signals.append(without_sender)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
 from collections.abc import Callable
 
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
+from mig.agent.split.parent import ParentLink
 from mig.deputy import link
 from mig.kernel import procfs
-from mig.messages.children import ChildSignal, Origin
+from mig.messages.children import ChildSignal, Origin, ParentDeathSignal
 
 _POLL_S = 0.25
 
@@ -21,19 +21,35 @@ class ParentDeath:
 
     def __init__(self, guest: HomeGuest, deputy: DeputyHandle, forward: Callable[[ChildSignal], None], warn: Callable[[str], None]) -> None:
         self._guest, self._deputy, self._forward, self._warn = guest, deputy, forward, warn
-        self._first_parent = guest.facts.ppid
+        self._first_parent, self._parent = guest.facts.ppid, ParentLink()
         self._watch: asyncio.Future[None] | None = None
         self._signal = self._sent = 0
+        self._is_cancelled = False
         self._from_deputy: set[int] = set()
         """The signals that the deputy has reported from a parent that had exited."""
 
+    def follow(self, parent: ParentLink) -> None:
+        """Learn of the parent's exit from its guest's agent, because the guest is a part. The deputies only approximate that family."""
+        self._parent = parent
+
     def set_signal(self, sig: int) -> None:
         """Replace the signal. Each restore sets it again, which must not cancel one that is due."""
-        self._signal = sig
+        before, self._signal = self._signal, sig
         if sig and self._watch is None:
             self._watch = self._guest.tasks.spawn(self._signal_at_death())
-        if sig != signal.SIGKILL:  # that cannot arrive twice, and the deputy's also ends a guest that is stored
-            self._guest.tasks.spawn(self._deputy.cancel_death_signal())
+        if self._parent.watches_parent:
+            self._guest.tasks.spawn(self._parent.tell(ParentDeathSignal(sig=sig)))
+        elif sig != signal.SIGKILL:  # that cannot arrive twice, and the deputy's also ends a guest that is stored
+            self._guest.tasks.spawn(self._cancel_at_deputy(is_change=before not in (0, sig)))
+
+    async def _cancel_at_deputy(self, *, is_change: bool) -> None:
+        try:
+            if not self._is_cancelled:
+                await self._deputy.cancel_death_signal()
+                self._is_cancelled = True
+        except OSError as e:
+            if is_change:
+                self._warn(f"it may still get the signal that it had set with PR_SET_PDEATHSIG at home, which cannot be cancelled: {e}")
 
     def is_duplicate(self, s: link.Signal) -> bool:
         """Note a signal of the deputy, which may still have the original's request. Return whether the guest has already got it from us."""
@@ -45,23 +61,30 @@ class ParentDeath:
 
     async def _signal_at_death(self) -> None:
         f = self._guest.facts
-        if f.ppid != self._first_parent and _has_exited(f.ppid):  # the job was restarted without its parent
+        if self._parent.watches_parent:
+            is_late = await self._parent.wait_until_orphaned()
+        elif f.ppid != self._first_parent and _has_exited(f.ppid):  # the job was restarted without its parent
             return
-        with contextlib.suppress(ProcessLookupError):  # the root has exited
-            is_late = procfs.stat(f.pid).ppid != f.ppid
-            while procfs.stat(f.pid).ppid == f.ppid:
-                await asyncio.sleep(_POLL_S)
-            await asyncio.sleep(_POLL_S)  # a part's parent is a deputy, which may only be getting replaced
-            if not (sig := self._signal) or sig in self._from_deputy or self._guest.pid != f.pid or not _has_exited(f.ppid):
+        else:
+            try:
+                is_late = procfs.stat(f.pid).ppid != f.ppid
+                while procfs.stat(f.pid).ppid == f.ppid:
+                    await asyncio.sleep(_POLL_S)
+            except ProcessLookupError:  # the root has exited
                 return
-            if is_late:  # the request may have come after the exit, and then no signal is due
-                self._warn(
-                    f"it gets no signal for the exit of its parent {f.ppid}, which came before home heard of its PR_SET_PDEATHSIG; "
-                    "if it must end with its parent, run it without moves or checkpoints"
-                )
-            else:
-                self._sent = sig
-                self._forward(ChildSignal(pid=f.pid, sig=sig, origin=Origin(pid=f.ppid, uid=f.uid)))
+            await asyncio.sleep(_POLL_S)  # for a change that is under way, which an older keeper does not apply itself
+            if not _has_exited(f.ppid):
+                return
+        if not (sig := self._signal) or sig in self._from_deputy or self._guest.pid != f.pid:
+            return
+        if is_late:  # the request may have come after the exit, and then no signal is due
+            self._warn(
+                f"it gets no signal for the exit of its parent {f.ppid}, which came before home heard of its PR_SET_PDEATHSIG; "
+                "if it must end with its parent, run it without moves or checkpoints"
+            )
+        else:
+            self._sent = sig
+            self._forward(ChildSignal(pid=f.pid, sig=sig, origin=Origin(pid=f.ppid, uid=f.uid), parent_death=True))
 
 
 def _has_exited(pid: int) -> bool:

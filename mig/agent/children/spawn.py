@@ -17,6 +17,7 @@ import struct
 import subprocess
 import tempfile
 import termios
+import threading
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -38,6 +39,7 @@ _CAP_CHECKPOINT_RESTORE = 40
 _ONLY_THAT_CAPABILITY = struct.pack("<5I", 0x02000001, 0, 0, 1 << (_CAP_CHECKPOINT_RESTORE - 32), 0)  # struct vfs_cap_data, effective
 _SPAWNER_CALLS = ((47,), (56, signal.SIGCHLD), (72,), (33,), (322,), (436,), (102,), (109,))
 """recvmsg, clone, fcntl, dup2, execveat, close_range, getuid and setpgid: what :func:`unnamed` needs beyond a deputy's usual calls."""
+_tracing = threading.Lock()
 
 
 class Request(NamedTuple):
@@ -63,11 +65,16 @@ def can_fork(deputy: int) -> bool:
 
 def filters_allow_spawner(deputy: int) -> bool:
     """Return whether the deputy's seccomp filters allow :func:`unnamed`. Blocks, and raises ``OSError``."""
+    return filters_allow(deputy, *_SPAWNER_CALLS)
+
+
+def filters_allow(deputy: int, *calls: tuple[int, ...]) -> bool:
+    """Return whether the deputy's seccomp filters allow these calls, each a number and arguments. Blocks, and raises ``OSError``."""
     if not procfs.status(deputy).seccomp:
         return True
-    with stopped(deputy):
+    with _tracing, stopped(deputy):
         filters = seccomp.filters(deputy)
-    return all(seccomp.allows(filters, *call) for call in _SPAWNER_CALLS)
+    return all(seccomp.allows(filters, *call) for call in calls)
 
 
 async def unnamed(creator: DeputyLink, pgid: int) -> Deputy:

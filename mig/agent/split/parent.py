@@ -24,6 +24,9 @@ class ParentLink:
         self._lock = asyncio.Lock()
         self.agent = 0
         """The PID of the other agent, or 0 if the guest is not a part."""
+        self.watches_parent = False
+        """See :attr:`mig.messages.split.Offer.watches_parent`."""
+        self._orphaned, self._is_late = asyncio.Event(), False
 
     async def open(self, parent: int, pid: int) -> split.Offer:
         """Ask the agent of guest ``parent`` for its child ``pid``. Raises :class:`MigError`."""
@@ -42,7 +45,9 @@ class ParentLink:
             raise CannotMove(f"guest {parent}, to which process {pid} belongs, has exited or does not respond") from e
         if refusal := read(m, home.Moved):
             raise MigError.from_wire(refusal.error)
-        return split.Offer.from_map(m)
+        offer = split.Offer.from_map(m)
+        self.watches_parent = bool(offer.watches_parent)
+        return offer
 
     async def move(
         self, order: home.Move, on_report: Callable[[home.Progress | home.Doubt | ChildSignal | split.GivenAway], None],
@@ -69,7 +74,19 @@ class ParentLink:
         assert self._sock is not None
         with contextlib.suppress(OSError, EOFError):
             while True:
-                signal_group(home.Signal.from_map(await wire.arecv(self._sock)))
+                match read(await wire.arecv(self._sock), home.Signal, split.Orphaned):
+                    case home.Signal() as m:
+                        signal_group(m)
+                    case split.Orphaned(is_late=is_late):
+                        self._is_late = is_late
+                        self._orphaned.set()
+        self._orphaned.set()
+
+    async def wait_until_orphaned(self) -> bool:
+        """Wait until the part's parent has exited, or its guest has ended. Return whether that was before the part asked for a signal."""
+        was_orphan = self._orphaned.is_set()
+        await self._orphaned.wait()
+        return was_orphan or self._is_late
 
     async def tell(self, m: Message) -> None:
         """Send a message, unless the parent guest has ended."""

@@ -30,7 +30,7 @@ from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
 from mig.kernel import libc
 from mig.messages import file_server, home, split
-from mig.messages.children import ChildSignal, Origin, Process, Rescan
+from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, Process, Rescan
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
 from mig.os_errors import failure
@@ -46,7 +46,7 @@ class _Split:
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         self.pid, self.sock = pid, sock
-        self.pidfd = -1
+        self.pidfd, self.parent = -1, 0
         self.tree: list[int] = []
         self.exclusive: list[int] = []
         self.lent: list[int] = []
@@ -57,6 +57,7 @@ class _Split:
         """Our end of the reverse deputy's link, and the external that carries it."""
         self.news: asyncio.Queue[Message | None] = asyncio.Queue()
         """The messages of the child's agent; None once it is gone."""
+        self.wants_death_signal = asyncio.Event()
 
     async def tell(self, m: Message) -> None:
         with contextlib.suppress(OSError):  # listen() notices
@@ -65,8 +66,10 @@ class _Split:
     async def listen(self) -> None:
         with contextlib.suppress(OSError, EOFError):
             while True:
-                if m := read(await wire.arecv(self.sock), home.Move, home.Expired, home.Stopped, home.Continued, split.Ended):
+                if m := read(got := await wire.arecv(self.sock), home.Move, home.Expired, home.Stopped, home.Continued, split.Ended):
                     self.news.put_nowait(m)
+                elif read(got, ParentDeathSignal):
+                    self.wants_death_signal.set()
         self.news.put_nowait(None)
 
     def signal(self, sig: int, origin: Origin | None = None) -> None:
@@ -99,6 +102,8 @@ class Parts:
         self._asked: KeeperLink | None = None
         """The keeper that still owes a ``part``. That names no question, so the next one waits for it."""
         self._relays: dict[int, Relay] = {}
+        self._processes: Mapping[int, Process] = {}
+        self._scanned = asyncio.Event()
         children.on_scan = self._on_scan
 
     @property
@@ -209,10 +214,11 @@ class Parts:
         g, part = self._guest, await self._ask(s.pid, dry_run=False)
         if (link := self._children.link_of(s.pid)) is None:
             raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
-        s.pidfd, s.tree, s.exclusive = os.pidfd_open(s.pid), part.facts.tree, part.exclusive
+        s.pidfd, s.tree, s.exclusive, s.parent = os.pidfd_open(s.pid), part.facts.tree, part.exclusive, part.facts.ppid
         s.lent.append(os.dup(link.fileno()))
         others = [pid for pid in (part.facts.ppid, g.pid, *self._relatives.pids, *self._children.pids()) if pid not in s.tree]
-        await s.tell(split.Offer(link=s.lent[0], facts=await self._facts_at_home(s, part), where=g.row.where, relatives=others))
+        facts = await self._facts_at_home(s, part)
+        await s.tell(split.Offer(link=s.lent[0], facts=facts, where=g.row.where, relatives=others, watches_parent=True))
         if not isinstance(order := await s.news.get(), home.Move):
             raise CannotMove(f"the agent of process {s.pid} exited before the split began")
         s.close_lent()
@@ -317,6 +323,8 @@ class Parts:
         end.attach(connection)
 
     def _on_scan(self, processes: Mapping[int, Process]) -> None:
+        self._processes = processes
+        self._scanned.set()
         for pid in self._relays.keys() & processes.keys():
             self._relays[pid].on_scan(processes[pid])
         for p in processes.values():
@@ -345,17 +353,32 @@ class Parts:
             await s.tell(home.Signal(sig=sig, group=True, origin=checked(origin, self._guest.facts.uid)))
 
         relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive, rescan)
-        repeating = self._guest.tasks.spawn(self._repeat(s, relay))
+        repeating, watching = map(self._guest.tasks.spawn, (self._repeat(s, relay), self._watch_parent(s, relay)))
         try:
             await relay.run()
         finally:
             repeating.cancel()
+            watching.cancel()
             if not relay.has_ended and self._guest.life.state in (State.ACTIVE, State.EXITING):
                 if not relay.has_group_survived:
                     await signal_group(int(signal.SIGKILL), None)
                 s.signal(signal.SIGKILL)
             del self._relays[s.pid]
             await relay.close()
+
+    async def _watch_parent(self, s: _Split, relay: Relay) -> None:
+        """Tell a part that wants a parent-death signal when its reverse deputy has got another parent."""
+
+        def is_orphan() -> bool:
+            return s.pid in self._processes and self._processes[s.pid].ppid != s.parent
+
+        await s.wants_death_signal.wait()
+        is_late = is_orphan()
+        await relay.cancel_death_signal()
+        while not is_orphan():
+            self._scanned.clear()
+            await self._scanned.wait()
+        await s.tell(split.Orphaned(is_late=is_late))
 
     async def _repeat(self, s: _Split, relay: Relay) -> None:
         """Repeat the part's stops and its exit in the parent's cell."""

@@ -215,6 +215,10 @@ class Relay:
             self._is_stopped = False
             self._wake()
 
+    async def cancel_death_signal(self) -> None:
+        """Cancel the parent-death signal that the reverse deputy has kept from the original."""
+        await self._send(b"P", 0)
+
     async def end(self, status: int, *, has_survivors: bool) -> None:
         """Make the reverse deputy exit with this wait status. With ``has_survivors`` a child of it goes on relaying the pipes."""
         self.has_ended = True

@@ -10,10 +10,10 @@ from tests.support.lab.helpers import GUESTS, Servant, servant
 
 
 @contextmanager
-def parent(lab: Any) -> Iterator[Servant]:
-    """Yield a servant on n2 that has the functions of ``tests/guests/splittable.py``."""
+def parent(lab: Any, at_home: str = "") -> Iterator[Servant]:
+    """Yield a servant on n2 that has the functions of ``tests/guests/splittable.py``, and has executed ``at_home`` before it left."""
     with servant(lab) as s:
-        s.do((GUESTS / "splittable.py").read_text())
+        s.do((GUESTS / "splittable.py").read_text() + at_home)
         s.move("n2")
         yield s
 
