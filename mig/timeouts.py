@@ -231,11 +231,11 @@ memory.
 CONVERSION_EXEC = Work(20.0)
 """Timeout for the exec within the conversion into a deputy."""
 DEPUTY = Work(5.0)
-"""Timeout for the deputy's first message."""
+"""Timeout for the deputy's first message. In a conversion it restarts while the deputy is starved."""
 DEPUTY_REACHES = Work(10.0)
 """Timeout for the deputy to connect to a unix socket at home; that connect never blocks."""
 DEPUTY_ENDED = Work(10.0)
-"""Timeout for the deputy to exit with its guest's status. After it, the deputy is continued if it is stopped, and else killed."""
+"""Timeout for the deputy to exit with its guest's status. After it, the deputy is killed unless it is stopped or starved."""
 HOLDER_ENDED = Work(30.0)
 """Timeout for a killed process to free its memory."""
 POLLING = Work(1.0)

@@ -21,6 +21,7 @@ from mig.agent.resources import fifos
 from mig.deputy import link, release_locks
 from mig.deputy.convert import Deputy, DeputyError
 from mig.deputy.helper import Helper
+from mig.deputy.starvation import Starvation
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
@@ -252,13 +253,15 @@ class DeputyHandle:
             await self.before_exit(status, False)
         if self._deputy is not None:
             self._deputy.end(status)
+            starvation = Starvation(self.pid)
             while True:
                 with contextlib.suppress(TimeoutError):
                     await wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
                     return
-                if status == signal.SIGKILL or not self.is_stopped():
+                if status == signal.SIGKILL or not (starvation.lasts() or self.is_stopped()):
                     break
-                self._deputy.kill(signal.SIGCONT)  # the guest has exited before the SIGSTOP could reach it
+                if self.is_stopped():  # the guest has exited before the SIGSTOP could reach it
+                    self._deputy.kill(signal.SIGCONT)
             log.warning("the deputy does not exit with status %#x, and is killed", status)
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)

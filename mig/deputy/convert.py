@@ -24,8 +24,9 @@ from pathlib import Path
 
 from mig import paths, timeouts
 from mig.deputy import link
+from mig.deputy.starvation import Starvation
 from mig.errors import MigError
-from mig.kernel import libc, procfs
+from mig.kernel import libc, procfs, ready
 from mig.kernel.fullio import pwrite_all
 from mig.kernel.ptrace import (
     PTRACE_EVENT_CLONE,
@@ -250,7 +251,10 @@ class Conversion:
         p = self.leader
         # A group stop does not hold a tracee, so the deputy of a stopped process initializes first, and stops again when we detach.
         (p.cont if self.stopped else p.detach)()
-        self.sock.settimeout(timeouts.DEPUTY())
+        starvation = Starvation(self.pid)
+        while not ready.readable(self.sock, seconds=timeouts.DEPUTY()) and starvation.lasts():
+            pass
+        self.sock.settimeout(0.001)
         try:
             link.unpack(self.sock.recv(link.MAX_PACKET))
             if self.stopped:
