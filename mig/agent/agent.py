@@ -357,8 +357,14 @@ class Agent:
             return
         self.exit_report.interrupt(s.sig)
         if not self.signals.notify_terminal(s) and not self.supervisor.detect_shutdown(s.sig):
-            self.checkpoints.log_signal(to_message(s))
-            self.signals.forward(s)
+            if self.guest.life.root in (lc.Root.REAPED, lc.Root.DEFERRED):  # the other reports show whether it was for the root's group
+                self.children.signal_clock.after_others(lambda: self._forward_signal(s))
+            else:
+                self._forward_signal(s)
+
+    def _forward_signal(self, s: link.Signal) -> None:
+        self.checkpoints.log_signal(to_message(s))
+        self.signals.forward(s)
 
     def _on_deputy_death(self) -> None:
         self.exit_report.interrupt(signal.SIGKILL)

@@ -37,6 +37,16 @@ class Guest:
         self.warnings: list[str] = []
         self.waits = OverdueWaits()
         self._resumed_by = 0.0
+        self._signalled_at: float | None = None
+
+    def note_signal(self, at: float | None) -> None:
+        """Note the reading of home's signal clock that has come with a signal."""
+        if at is not None:
+            self._signalled_at = at
+
+    def signal_time(self) -> float:
+        """Return the seconds by which reports of signals are compared: home's latest reading, or our clock if home is older."""
+        return time.monotonic() if self._signalled_at is None else self._signalled_at
 
     def lose_root(self) -> None:
         self.has_root = False

@@ -98,12 +98,14 @@ class Keeper(RunningKeeper):
         match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
-            case home.Signal(sig=sig, group=group, sender=sender, origin=origin):
+            case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at):
+                self.guest.note_signal(at)
                 await self.guest.wait_until_resumed()
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:
+                self.guest.note_signal(sent.at)
                 await self.guest.wait_until_resumed()
                 if sent.parent_death and not (sig := parent_death.latest(self.tracers.parent_death, self.guest.pid, sig)):
                     return

@@ -50,7 +50,7 @@ class Survivors:
         self._for_group: dict[tuple[int, int], float] = {}
         """When the deputy of a member of the root's group last reported a signal, by signal and sender."""
         self._duplicates = DuplicateFilter()
-        self._held: list[tuple[int, int, Origin | None]] = []
+        self._held: list[tuple[float, int, int, Origin | None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     async def follow(self, report: Callable[[home.Survivors], Awaitable[None]]) -> None:
@@ -108,7 +108,7 @@ class Survivors:
 
     def accept_direct(self, pid: int, sig: int, sender: int) -> bool:
         """Record a signal that the deputy of survivor ``pid`` has received, and return False if the successor has delivered it already."""
-        now = time.monotonic()
+        now = self._catch_up()
         is_known = now - self._for_group.get((sig, sender), -math.inf) < _HOLD_S  # spares a scan for each member of a large group
         if not is_known and pid in map(self._guest.numbers().get, self._in_root_group()):
             self._for_group = {key: at for key, at in self._for_group.items() if now - at < WINDOW_S} | {(sig, sender): now}
@@ -126,18 +126,26 @@ class Survivors:
                 with contextlib.suppress(ProcessLookupError):
                     self._guest.kill(pid, sig, origin)
             return
-        self._held.append((sig, sender, origin))
+        now = self._catch_up()
+        self._held.append((now, sig, sender, origin))
         if not may_wait:
             self.flush()
         elif len(self._held) == 1:
             self._timer = asyncio.get_running_loop().call_later(_HOLD_S * timeouts.factor(), self.flush)
 
+    def _catch_up(self) -> float:
+        """Return the time of the latest signal. Deliver those that are overdue after a stall, before their duplicates expire."""
+        now = self._guest.signal_time()
+        if self._held and now - self._held[0][0] > _HOLD_S * timeouts.factor():
+            self.flush()
+        return now
+
     def flush(self) -> None:
         """Deliver the signals that are held back. Like kill(2), this skips processes that the guest's user may not signal."""
         if self._timer is not None:
             self._timer.cancel()
-        held, self._held, now = self._held, [], time.monotonic()
-        for sig, sender, origin in held:
+        held, self._held = self._held, []
+        for now, sig, sender, origin in held:
             is_for_group = now - self._for_group.get((sig, sender), -math.inf) < _HOLD_S * timeouts.factor() + WINDOW_S
             eligible = self._in_root_group() if is_for_group else self._guest.pids()
             for pid in {self._guest.pid, *self._guest.orphans()}.intersection(eligible):

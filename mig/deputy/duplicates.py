@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 WINDOW_S = 1.0
-"""The longest time between the two reports of one signal."""
+"""The longest time between the two reports of one signal, by :mod:`mig.agent.children.signal_clock`."""
 
 
 class DuplicateFilter:

@@ -95,6 +95,8 @@ class ChildSignal(Message, op="child signal", by="the agent"):
     sender: int = 0
     """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
     origin: Origin | None = None
+    at: float | None = None
+    """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
     parent_death: bool | None = None
     """It is the root's parent-death signal, which the root may have changed or cancelled meanwhile."""
 

@@ -631,6 +631,8 @@ class Signal(Message, op="signal", by="the agent"):
     sender: int = 0
     """The sender's PID at home, by which duplicates are recognized; 0 if the signal has waited."""
     origin: Origin | None = None
+    at: float | None = None
+    """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
 
 
 @record(frozen=True, kw_only=True)

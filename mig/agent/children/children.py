@@ -51,7 +51,8 @@ class Children:
     ) -> None:
         self._warn = warn
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
-        self._deputies = ChildDeputies(self)
+        self._deputies = ChildDeputies(self, guest.tasks)
+        self.signal_clock = self._deputies.clock
         self._reservations = Reservations(self.report_and_warn)
         self._epoch = 0
         """The epoch of the latest scan."""
@@ -353,7 +354,7 @@ class Children:
                 if p.pgid == self._guest.facts.pgid:
                     self._keepers.send(ChildSignal(pid=p.pid, sig=m.sig))
         else:
-            self._keepers.send(m)
+            self._keepers.send(dataclasses.replace(m, at=self.signal_clock.stamp()))
 
     def report_and_warn(self, problem: str) -> None:
         """Make a problem that may affect the job's results both an event and a warning at its exit."""

@@ -17,12 +17,14 @@ from mig import timeouts
 from mig.agent.children import spawn
 from mig.agent.children.group_monitor import GroupMonitor
 from mig.agent.children.originals import is_dying
+from mig.agent.children.signal_clock import SignalClock
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
 from mig.deputy.duplicates import DuplicateFilter
 from mig.kernel import procfs
 from mig.messages.children import ChildSignal, Origin, Process
+from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +63,8 @@ class _Child:
 class ChildDeputies:
     """The child deputies of one guest. ``processes`` is the latest scan, by PID in the cell; ``root`` describes the root."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: Owner, tasks: Tasks) -> None:
+        self.clock = SignalClock(self._links, tasks)
         self.processes: dict[int, Process] = {}
         self.root: Process | None = None
         self._owner = owner
@@ -79,6 +82,10 @@ class ChildDeputies:
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
         self._monitor = GroupMonitor(self._on_group_signal)
         self._duplicates = DuplicateFilter()
+
+    def _links(self) -> list[DeputyLink]:
+        everyone = [self._owner.root(), self._monitor.deputy, *(child.deputy for child in self._children.values())]
+        return [d for d in everyone if d is not None and d.deputy.sock.fileno() >= 0]
 
     def set_root(self, root: Process) -> None:
         self.root = root
@@ -373,7 +380,7 @@ class ChildDeputies:
                 self._forward(pid, sig, sender, origin, is_direct=False)
 
     def _forward(self, pid: int, sig: int, sender: int, origin: Origin | None, *, is_direct: bool) -> None:
-        if self._monitor.deputy is None or self._duplicates.is_new((pid, sig, sender), time.monotonic(), is_direct=is_direct):
+        if self._monitor.deputy is None or self._duplicates.is_new((pid, sig, sender), self.clock.stamp(), is_direct=is_direct):
             self._owner.forward(ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin))
 
     def _on_exit(self, pid: int, deputy: DeputyLink) -> None:

@@ -237,7 +237,7 @@ class ProcessReporter:
 
     def _deliver(self, pid: int, here: int | None, sig: int, sender: int, origin: Origin | None, send: Callable[[], None]) -> None:
         """Call ``send`` for process ``pid``, and signal the rest of its group if this report shows that the signal was for all of it."""
-        signals, now = self._group_signals, time.monotonic()
+        signals = self._group_signals
         key = signals.key_awaiting(pid, sig, sender)
         if here is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -245,7 +245,8 @@ class ProcessReporter:
         if key is None or sig == signal.SIGCONT or not self.covered:
             send()
             return
-        members = partial(self._members, key[0])
+        assert self._running is not None
+        members, now = partial(self._members, key[0]), self._running[0].signal_time()
         if (broadcast := signals.note(_receiver(pid, here, sig), key, now, members, {self._facts.pid, *self.covered})) is None:
             return
         send()
