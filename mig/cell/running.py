@@ -92,6 +92,7 @@ class RunningKeeper(DestinationKeeper):
             await self.tell_agent(notice)
         await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
+        self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
         self._tasks.spawn(lasting(self.children.run, 1.0))
@@ -109,7 +110,6 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
-        self._tasks.spawn(self.tracers.watch_cpu_clocks(self.guest.pids, self.guest.earlier_cpu_s))
         if self.tracers.probes is not None:
             self._tasks.spawn(self.tracers.probes.run())
         if self.tracers.parent_death is not None and self.guest.has_root:
@@ -284,8 +284,7 @@ class RunningKeeper(DestinationKeeper):
         if self.tracers.probes is not None:
             await self.tracers.probes.flush()
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
-        if self.tracers.cpu_clocks is not None:
-            notices += self.tracers.cpu_clocks.take()
+        notices += self.tracers.cpu_clocks.take()
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))

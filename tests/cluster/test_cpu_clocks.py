@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -19,7 +20,6 @@ def test_a_reading_is_an_event_and_a_missed_limit_a_warning(lab: Any) -> None:
         s.move("n2")
         s.do(WORK)
         lab.wait_for(lambda: lab.events("n1", kind="limits", pid=s.pid), "the limit is reported")
-        s.do("time.process_time()")  # the keeper starts counting while the guest runs, and only that event shows that it has
         assert s.end() == 0 and "ulimit -t" in (said := s.last_words()) and said.count("\n") == 1
         assert len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
 
@@ -30,3 +30,24 @@ def test_a_process_that_does_not_depend_on_it_gets_neither(lab: Any) -> None:
         s.move("n2")
         s.do("subprocess.run(['bash', '-c', 'times'], stdout=-3)")
         assert s.end() == 0 and s.last_words() == "" and not lab.events("n1", kind="cpu time", pid=s.pid)
+
+
+def test_a_reading_right_after_the_arrival_is_an_event(lab: Any) -> None:
+    with servant(lab) as s, ThreadPoolExecutor(1) as pool:
+        s.do(f"{WORK}\ndef arrive():\n while not os.path.isdir('/.cell'): time.sleep(0.01)")
+        s.begin("arrive(), time.process_time(), ctypes.CDLL(None).prctl(15, b'has-read')")
+        (point := lab.path("n2", "/run/mig/faults/after_go")).write_text("hang")
+        moved = pool.submit(s.move, "n2")
+        lab.wait_for(lambda: lab.run("n2", "pgrep -x has-read").stdout, "it has read its clock")
+        point.unlink()
+        moved.result()
+        s.answer()
+        assert s.end() == 0 and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
+
+
+def test_a_later_reading_is_an_event(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(WORK)
+        s.move("n2")
+        s.do("time.sleep(1.5); os.times()")
+        assert s.end() == 0 and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1

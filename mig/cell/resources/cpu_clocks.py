@@ -5,6 +5,7 @@ A reading is only an event: many runtimes and compilers take one for statistics 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
@@ -13,9 +14,9 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from mig.cell.resources.local_calls import OnFailure
+from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.kernel import procfs
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, Recorder
 from mig.messages.home import Notice
 
 LEAST_S = 1.0
@@ -28,26 +29,61 @@ _LIMIT = re.compile(r"^Max cpu time +(\d+)", re.M)
 
 
 class CpuClocks:
-    """Watches the processes ``pids``, which had together used ``lost_s`` seconds when they arrived on ``node``. The constructor blocks."""
+    """Watches the processes that arrive on ``node``.
 
-    def __init__(self, node: str, pids: Iterable[int], lost_s: float, on_failure: OnFailure) -> None:
-        self._lost_s, self._what = lost_s, f"restarted from zero on {node}, after the job had used {lost_s:.0f} s"
+    Opening an event can block, so none is opened in the pause. Those of the whole cgroup, which cost more, serve until each process has
+    its own.
+    """
+
+    def __init__(self, node: str, on_failure: OnFailure) -> None:
+        self._node, self._on_failure = node, on_failure
+        self._lost_s, self._what = 0.0, ""
+        self._pids: list[int] = []
         self._limits: dict[int, int] = {}
+        self._early: list[Recorder] = []
         self._counters: list[Counter] = []
-        for pid in (pids := sorted(pids)):
+        self._has_read = self._is_closed = False
+
+    def prepare(self, cgroup: Path, used_s: float) -> None:
+        """Record the readings in ``cgroup``, for a guest that has used ``used_s`` seconds when its move begins. Blocks."""
+        try:
+            for call, condition in _READINGS.items() if used_s >= LEAST_S else ():
+                self._early.append(Recorder(f"syscalls/sys_enter_{call}", f"{condition} && {NOT_CRIU}", [], cgroup=str(cgroup)))
+        except OSError as e:
+            self._on_failure(e)
+
+    async def watch(self, pids: Iterable[int], lost_s: float) -> None:
+        """Watch the running processes ``pids``, which had together used ``lost_s`` seconds when they arrived."""
+        if lost_s < LEAST_S:
+            return
+        self._lost_s, self._what = lost_s, f"restarted from zero on {self._node}, after the job had used {lost_s:.0f} s"
+        self._pids = sorted(pids)
+        await asyncio.to_thread(self._count)
+        self._has_read = self._has_early_reading()
+        while self._early:
+            self._early.pop().close()
+
+    def _count(self) -> None:
+        for pid in self._pids:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if limit := _LIMIT.search(Path(f"/proc/{pid}/limits").read_text()):
                     self._limits[pid] = int(limit[1])
         try:
             for call, condition in _READINGS.items():
-                self._counters.append(Counter(f"syscalls/sys_enter_{call}", condition, threads=pids[:_MOST_PROCESSES], inherits=False))
+                counter = Counter(f"syscalls/sys_enter_{call}", condition, threads=self._pids[:_MOST_PROCESSES], inherits=False)
+                self._counters.append(counter)
+                if self._is_closed:
+                    counter.close()
         except OSError as e:
-            on_failure(e)
+            self._on_failure(e)
+
+    def _has_early_reading(self) -> bool:
+        return any(sample.pid in self._pids for recorder in self._early for sample in recorder.read())
 
     def take(self) -> list[Notice]:
         """Return the notices that have become due. Each is returned once."""
         notices = []
-        if any(counter.read() for counter in self._counters):
+        if not self._is_closed and (self._has_read or self._has_early_reading() or any(counter.read() for counter in self._counters)):
             self.close()
             notices.append(Notice(kind="cpu time", text=f"it has read its CPU time, which {self._what}; mosps has the total"))
         if limits := [limit for pid, limit in list(self._limits.items()) if self._may_exceed(pid, limit)]:
@@ -67,5 +103,8 @@ class CpuClocks:
 
     def close(self) -> None:
         """Stop counting readings. Idempotent."""
+        self._is_closed = True
+        while self._early:
+            self._early.pop().close()
         while self._counters:
             self._counters.pop().close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from mig.cell.children.probes import PidProbes
@@ -10,7 +9,7 @@ from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
-from mig.cell.resources.cpu_clocks import LEAST_S, CpuClocks
+from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches, record_parent_death_signals, record_probes
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.stale_appends import StaleAppends
@@ -27,8 +26,8 @@ class Tracers:
     """The detectors for a guest on ``node``. Those that it does not need stay None."""
 
     def __init__(self, node: str) -> None:
-        self._node, self._calls = node, CallWarnings(node)
-        self.cpu_clocks: CpuClocks | None = None
+        self._calls = CallWarnings(node)
+        self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
@@ -50,6 +49,7 @@ class Tracers:
         self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own, is_in_proc=facts.is_in_proc)
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
         self._calls.watch_signals(cgroup, facts, request.relatives or ())
+        self.cpu_clocks.prepare(cgroup, max(facts.cpu_s, request.cpu_s or 0.0))
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
@@ -60,11 +60,6 @@ class Tracers:
                 on_failure(e)
             self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
-
-    async def watch_cpu_clocks(self, pids: Callable[[], list[int]], lost_s: float) -> None:
-        """Start :attr:`cpu_clocks` for a guest that has used ``lost_s`` seconds before. It already runs, so its pause does not grow."""
-        if lost_s >= LEAST_S:
-            self.cpu_clocks = await asyncio.to_thread(CpuClocks, self._node, pids(), lost_s, self._calls.note_failure)
 
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
