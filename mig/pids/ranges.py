@@ -44,6 +44,15 @@ def singles(pids: Iterable[int]) -> list[PidRange]:
     return merge(PidRange(p, p) for p in pids)
 
 
+def without(ranges: Iterable[PidRange], pids: Iterable[int]) -> list[PidRange]:
+    """Return the union of ``ranges``, less ``pids``."""
+    rest = merge(ranges)
+    for gap in singles(pids):
+        halves = ((PidRange(r.first, min(r.last, gap.first - 1)), PidRange(max(r.first, gap.last + 1), r.last)) for r in rest)
+        rest = [half for both in halves for half in both if half.size > 0]
+    return rest
+
+
 def margin(pid_max: int) -> int:
     """Return how many unreserved PIDs home's cursor keeps ahead of it: what home may allocate between two checks."""
     return min(pid_max // 16, MAX_SIZE)

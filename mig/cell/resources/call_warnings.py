@@ -14,7 +14,7 @@ from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
 from mig.pids.proc_filter import foreign_path
-from mig.pids.ranges import PidRange, merge
+from mig.pids.ranges import PidRange, merge, without
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
 _LOOKUPS = {
@@ -55,6 +55,11 @@ class _Lookups:
 
     def add_own(self, pids: Iterable[PidRange]) -> None:
         before, self._own = merge(self._own), merge([*self._own, *pids])
+        if self._own != before:
+            self._reopen()
+
+    def remove_own(self, pids: Iterable[int]) -> None:
+        before, self._own = merge(self._own), without(self._own, pids)
         if self._own != before:
             self._reopen()
 
@@ -111,6 +116,12 @@ class CallWarnings:
         for detector, _ in self._detectors:
             if isinstance(detector, _Lookups):
                 detector.add_own(pids)
+
+    def remove_own(self, pids: Iterable[int]) -> None:
+        """Take these PIDs for those of other processes from now on."""
+        for detector, _ in self._detectors:
+            if isinstance(detector, _Lookups):
+                detector.remove_own(pids)
 
     def add_root_link(self) -> None:
         """Take ``proc/PID`` below any directory for a lookup from now on, because the guest knows a symbolic link to /."""

@@ -69,6 +69,12 @@ class Tracers:
         """Note the other processes of a part's job, which have placeholders in its cell."""
         self._calls.add_own(singles(pids))
 
+    def on_split(self, pids: set[int]) -> None:
+        """Note that these processes leave the cell as the descendants of a part."""
+        self._calls.remove_own(pids)
+        if self.probes is not None:
+            self.probes.on_split(pids)
+
     def add_root_link(self) -> None:
         """Note that the guest has read or followed a symbolic link to /."""
         self._calls.add_root_link()

@@ -201,8 +201,7 @@ class SplitSource(HostSource):
             await reach(Fault.BEFORE_REPLACED)
             await robust_locks.disown(self.group.procs(), self.carrier)
             await self.carrier.serve()
-            if (probes := self.keeper.tracers.probes) is not None:
-                probes.on_split(set(self._numbers().values()) - {self.facts.pid})
+            self.keeper.tracers.on_split(set(self._numbers().values()) - {self.facts.pid})
             for pid in set(self.group.procs()) - {self.pid}:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
