@@ -10,6 +10,7 @@ import pytest
 from tests.faults.conftest import nothing_left
 from tests.support.lab.helpers import migrate, where
 from tests.support.lab.split import child, parent, wait_until_listed
+from tests.support.lab.stalls import row, stalled
 
 pytestmark = pytest.mark.thorough
 
@@ -172,3 +173,42 @@ def test_only_sigstop_to_the_group_stops_the_descendants_of_a_part(lab: Any) -> 
         s.do(f"tell({pid}, '[p.terminate(), os._exit(-p.wait())]')")
         assert s.ask(f"wait({pid})") == "status 15"
         assert s.end() == 0 and s.last_words() == ""
+
+
+STOP_AGAIN = """
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+prctl = ctypes.CDLL(None).prctl
+def stop_again(pid):
+    with open(f"/proc/{pid}/stat", "rb") as f:
+        prctl(15, b"waits")
+        signal.sigwait([signal.SIGUSR1])
+        os.kill(pid, signal.SIGCONT)
+        while b") S " not in os.pread(f.fileno(), 100, 0):
+            pass
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(1.5)
+        prctl(15, b"done")
+"""
+
+
+def test_a_rescan_finds_a_stop_whose_report_has_overtaken_the_sigcont(lab: Any) -> None:
+    """A stalled agent finds both at once, and the SIGCONT has the longer way."""
+    with parent(lab, STOP_AGAIN) as s:
+        migrate(lab, pid := child(lab, s), "n3")
+        root, status = row(lab, "n2", s.pid)["host_pid"], lab.path("n3", f"/proc/{row(lab, 'n3', pid)['host_pid']}/status")
+
+        def switches_if_stopped() -> int:
+            return int(text.split("\nvoluntary_ctxt_switches:")[1].split()[0]) if "(stopped)" in (text := status.read_text()) else 0
+
+        s.do(f"os.kill({pid}, signal.SIGSTOP)")
+        lab.wait_for(lambda: row(lab, "n1", pid)["state"] == "stopped", "the part is stopped")
+        before, name = lab.wait_for(switches_if_stopped), lab.path("n2", f"/proc/{root}/comm")
+        s.begin(f"stop_again({pid})")
+        lab.wait_for(lambda: name.read_text() == "waits\n")
+        with stalled(lab, "n1", row(lab, "n1", s.pid)["helper"]):
+            lab.signal("n2", root, signal.SIGUSR1)
+            lab.wait_for(lambda: name.read_text() == "done\n")
+        s.answer()
+        lab.wait_for(lambda: switches_if_stopped() > before, "the part has continued and is stopped again")
+        assert s.ask(f"os.kill({pid}, signal.SIGKILL), wait({pid})") == (None, "status -9")
+        assert s.end() == 0
