@@ -242,6 +242,12 @@ class Keeper(RunningKeeper):
         """Inspect the guest and send its current facts to the agent."""
         await self.tell_agent(home.Looked(facts=(await look(self)).to_map()))
 
+    def _prepare_dump(self, order: home.Move | home.Save) -> None:
+        if self._splitter.inspections:
+            what = f"{self.facts.comm} ({self.facts.pid}) is still being inspected for a split"
+            raise MoveFailed(f"{what}, and keeps running on {self.node.name}", hint="try again")
+        super()._prepare_dump(order)
+
     async def _save(self, order: home.Save) -> None:
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):

@@ -240,3 +240,18 @@ os._exit(os.wait()[1] >> 8 if child else 7)
     assert "caught" not in shell.prompt()
     assert shell.status() == 7
     nothing_left(lab)
+
+
+@pytest.mark.thorough
+def test_a_guest_does_not_move_during_an_inspection_that_home_has_given_up(lab: LabUnderTest, faults: Faults) -> None:
+    """The inspection may freeze and thaw the guest, which would let it run after its dump."""
+    with parent(lab) as s:
+        first, second = child(lab, s), child(lab, s)
+        faults.set("n2", "before_survey", "hang")
+        assert "does not respond" in lab.run("n1", f"migrate {first} n3", 1000).stderr
+        assert "still being inspected" in lab.run("n1", f"migrate {s.pid} n3", 1000).stderr
+        faults.clear("n2", "before_survey")
+        migrate(lab, second, "n3")
+        s.move("n3")
+        assert s.ask(f"os.kill({first}, 9), wait({first})") == (None, "status -9")
+        ends(lab, s, second)

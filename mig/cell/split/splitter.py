@@ -13,6 +13,7 @@ from mig.cell.resources.services import Connect
 from mig.cell.split.source import PLAN, SplitSource
 from mig.cell.split.survey import Survey
 from mig.errors import CannotMove, MigError
+from mig.faults import Fault, reach
 from mig.messages import home
 from mig.messages.split import AskPart, Part
 from mig.migration.machine import Outcome
@@ -28,19 +29,24 @@ class Splitter:
     def __init__(self, keeper: Host, connect: Connect, obstacle: Callable[[], Awaitable[str]]) -> None:
         self._keeper, self._connect, self._obstacle = keeper, connect, obstacle
         self._survey: Survey | None = None
+        self.inspections = 0
+        """The number of inspections under way that may freeze and thaw the guest. They outlast the agent's timeout."""
 
     async def describe(self, asked: AskPart) -> None:
         """Inspect a child, and send the result to the agent."""
         keeper, self._survey = self._keeper, None
+        self.inspections += not asked.dry_run
         try:
             if why := await self._obstacle():
                 raise CannotMove(why)
+            await reach(Fault.BEFORE_SURVEY)
             survey = Survey(keeper, asked)
             part = await survey.describe(dry_run=asked.dry_run)
             self._survey = survey
         except Exception as e:  # the agent asks nothing more until it has an answer
             log.info("process %d cannot be split off: %s", asked.pid, e, exc_info=not isinstance(e, (MigError, OSError)))
             part = Part(facts=dataclasses.replace(keeper.facts, reasons=[explain_exception(e).message]))
+        self.inspections -= not asked.dry_run
         await keeper.tell_agent(part)
 
     async def split(
