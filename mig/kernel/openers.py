@@ -262,11 +262,11 @@ def others(
         if pid in but:
             continue
         try:
-            modes = {f"fd/{fd}": _mode(f"/proc/{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd")}
-            links = [(link, files if mode & stat.S_IWUSR else readers) for link, mode in modes.items() if mode]
+            modes = _descriptor_modes(pid, stat.S_IWUSR | stat.S_IRUSR * bool(readers))
+            links = [(f"fd/{fd}", files if mode & stat.S_IWUSR else readers) for fd, mode in modes.items() if mode]
             with open(f"/proc/{pid}/maps", "rb") as f:
                 areas = [f"map_files/{area.decode()}" for area in shared.findall(f.read())]
-            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{pid}/{area}") & stat.S_IWUSR]
+            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{pid}/{area}", stat.S_IWUSR)]
             for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                     if wanted and (file := libc.identity(f"/proc/{pid}/{link}")) in wanted:
@@ -276,10 +276,19 @@ def others(
     return out
 
 
-def _mode(link: str) -> int:
-    """Return the access bits (S_IRUSR, S_IWUSR) of the descriptor at this /proc link, or 0 for O_PATH and for anything but a named file."""
+def _descriptor_modes(pid: int, bits: int) -> dict[str, int]:
+    directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        return os.lstat(link).st_mode & (stat.S_IRUSR | stat.S_IWUSR) if os.readlink(link)[0] == "/" else 0  # the link's own permissions
+        return {fd: _mode(fd, bits, directory) for fd in os.listdir(directory)}
+    finally:
+        os.close(directory)
+
+
+def _mode(link: str, bits: int, directory: int | None = None) -> int:
+    """Return which of the access ``bits`` the descriptor at this /proc link has; none for O_PATH and for anything but a named file."""
+    try:
+        mode = os.lstat(link, dir_fd=directory).st_mode & bits  # the link's own permissions
+        return mode if mode and os.readlink(link, dir_fd=directory)[0] == "/" else 0
     except FileNotFoundError:
         return 0  # closed meanwhile
 
