@@ -23,7 +23,8 @@ from mig import standby
 DATA = Path("/var/tmp/away")
 PLACES = HOME, FIRST, GUEST, SSH = "at home", "first guest", "guest", "ssh + sshfs"
 """The first guest starts its helpers and has empty caches. The next one finds them standing by."""
-FARMS = ONE_NODE, BEST, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun make", "parallel --sshlogin"
+FARMS = ONE_NODE, BEST, AGAIN, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun -b again", "mosrun make", "parallel --sshlogin"
+"""In each round, BEST follows about a minute without guests, which ends their standby and caches. AGAIN follows it at once."""
 CROWDS = PLAIN, POOLED = "without the pool", "under mosrun"
 CROWD = 6
 """The number of jobs of one kind that run at once."""
@@ -208,6 +209,7 @@ def measure_farm(size: Size, hosts: list[str]) -> Times:
     commands = {
         ONE_NODE: make,
         BEST: [*make, "CXX=mosrun -b g++"],
+        AGAIN: [*make, "CXX=mosrun -b g++"],
         BALANCED: ["mosrun", *make],
         PARALLEL: ["parallel", *logins, "g++ -O2 -c -o {}.o {}.cc", ":::", *names],
     }
