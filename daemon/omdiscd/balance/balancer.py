@@ -19,7 +19,7 @@ from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError
 from mig.memory.modes import WORTH_PRECOPY
 from mig.model import NodeInfo
-from mig.tasks import beat
+from mig.tasks import wait_for
 from omdiscd.balance.candidates import Candidates
 from omdiscd.balance.shares import Shares
 from omdiscd.balance.switches import Switches
@@ -121,22 +121,27 @@ class Balancer:
 
     async def spread_steps(self) -> None:
         """Move the short steps of jobs as soon as they have started (:mod:`mig.economy.steps`), until cancelled."""
-        steps, considered, retry_at = self.candidates.steps, set[int](), 0.0
+        steps, considered, retry_at, sampled_at = self.candidates.steps, set[int](), 0.0, 0.0
         while True:
-            if not (self._is_enabled and self.policy.priced and self.jobs.table and self.sampler.runnable > self.sampler.info.cpus):
+            if self.jobs.added.is_set():  # the samples show a new job's load only after a whole interval
+                self.jobs.added.clear()
+                sampled_at = time.monotonic() + 2 * self.config.sample_s
+            is_new, cpus = time.monotonic() < sampled_at, self.sampler.info.cpus
+            if not (self._is_enabled and self.policy.priced and self.jobs.table and (is_new or self.sampler.runnable > cpus)):
                 steps.clear()
-                await beat(self.config.sample_s)
+                with contextlib.suppress(TimeoutError):
+                    await wait_for(self.jobs.added.wait(), self.config.sample_s if self.jobs.table else None)
                 continue
             began = time.thread_time()
             steps.scan()
             runnable = self._runnable_now()
-            found = self.candidates.young_steps(runnable) if self._active() < self.config.transfers else []
+            found = self.candidates.young_steps(runnable) if runnable > cpus and self._active() < self.config.transfers else []
             pause = max(_STEPS_S, (time.thread_time() - began) / _STEPS_SHARE)
             if found and ({c.pid for c in found} - considered or time.monotonic() >= retry_at):
                 considered, retry_at, others = {c.pid for c in found}, time.monotonic() + _STEPS_RETRY_S, await self._live_views()
                 me = replace(self.sampler.mine(), k=runnable)
                 await self._decide(Situation(me, others, found, self.targets.knobs, len(others) + 1, active=self._active(), local=runnable))
-            await asyncio.sleep(pause if steps.running else self.config.sample_s)
+            await asyncio.sleep(pause if steps.running or is_new else self.config.sample_s)
 
     def _runnable_now(self) -> float:
         """Return the sampled runnable threads, with those of the jobs' descendants as of the last scan for steps."""

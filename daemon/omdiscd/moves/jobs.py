@@ -72,6 +72,8 @@ class Jobs:
 
     def __init__(self, mover: Mover, spawner: Spawner, events: Events, me: Callable[[], NodeInfo]) -> None:
         self.mover, self.spawner, self.events, self._me = mover, spawner, events, me
+        self.added = asyncio.Event()
+        """Set for each new job, and cleared by the balancer."""
         self.table: dict[int, Job] = {}
         self._file = paths.RUN / "jobs.json"
         self._tasks: set[asyncio.Task[None]] = set()
@@ -120,6 +122,7 @@ class Jobs:
     def register(self, job: Job) -> None:
         """Add or replace a job."""
         self.table[job.pid] = job
+        self.added.set()
         self._save()
 
     def changed(self) -> None:
