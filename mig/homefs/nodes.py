@@ -270,7 +270,8 @@ class NodeTable(CachedMetadata):
         is_watched = self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
-        node.is_installed = node.is_installed and standing in (None, CacheMode.ALONE)
+        has_own_watch = not node.regular or self._changes.files.is_watched(node.key)
+        node.is_installed = node.is_installed and has_own_watch and standing in (None, CacheMode.ALONE)
         if node.is_installed:
             node.installed_until = self.by_id.get(node.parent, node).installed_until = now + self._validity.installed_s
             self._changes.files.keep(node.key, node.installed_until)

@@ -49,6 +49,9 @@ def test_only_installed_software_outlasts_the_usual_timeout(guest):
         guest.ask(f"os.stat({os.path.basename(name)!r}, dir_fd=d)")
         return bool(guest.home.requests().keys() & {p.LOOKUP, p.GETATTR})
 
+    guest.home.requests()
+    guest.ask("os.stat('usr/d/it.h')")
+    assert guest.home.requests()[p.LOOKUP] == 1, "for usr, which makes a path wait for an unreachable home"
     assert [name for name in ("usr/d/it.h", "usr/d/module.py", *_OTHERS) if asks_home(name)] == _OTHERS
 
 
