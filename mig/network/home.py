@@ -179,6 +179,10 @@ class HomeNetwork:
         """Take the guest's cgroup at home from this process from now on."""
         self._pid = pid
 
+    def set_groups(self, gid: int, groups: Iterable[int]) -> None:
+        """Send with these groups instead of the deputy's. Call this before the first offer."""
+        self._sender = self._sender._replace(gid=gid, groups=tuple(groups))
+
     def _as_sender(self) -> sender.Sender:
         """The user and groups with which the guest left, and the cgroup that it has at home now."""
         with contextlib.suppress(ProcessLookupError):  # the deputy was killed, and the guest is about to end

@@ -212,3 +212,13 @@ def test_a_rescan_finds_a_stop_whose_report_has_overtaken_the_sigcont(lab: Any) 
         lab.wait_for(lambda: switches_if_stopped() > before, "the part has continued and is stopped again")
         assert s.ask(f"os.kill({pid}, signal.SIGKILL), wait({pid})") == (None, "status -9")
         assert s.end() == 0
+
+
+@pytest.mark.thorough
+def test_a_part_under_no_new_privs_has_its_jobs_access_to_files(lab: Any) -> None:
+    """Its deputy is the agent's creation, and has another group than the job."""
+    name = "/var/tmp/made-by-a-part"
+    with parent(lab, "\nctypes.CDLL(None).prctl(38, 1, 0, 0, 0)") as s:
+        migrate(lab, pid := child(lab, s), "n3")
+        s.do(f"ask({pid}, 'open(\"{name}\", \"x\").close()')")
+    assert lab.run("n1", f"stat -c %u:%g {name}; rm {name}").stdout == "1000:1000\n"

@@ -219,7 +219,7 @@ class MoveCoordinator:
             g.set_facts(dataclasses.replace(offer.facts, start=g.who.start))
             self._relatives.start(offer.relatives)
             self._children.parent_death.follow(self.parent)
-            await self._resources.open(g.facts, g.node.addr)
+            await self._resources.open(g.facts, g.node.addr, is_part=True)
             self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
             request = self._requests.build(1, wanted.kind, wanted.hold_s)
             move = home.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)

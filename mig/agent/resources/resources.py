@@ -115,8 +115,11 @@ class Resources:
         """Raise the clock offset if the guest's clocks, as just reported, are further ahead."""
         self.clock_offset = caught_up(self.clock_offset, guest, clocks.now())
 
-    async def open(self, facts: ProcessFacts, addr: str) -> None:
-        """Duplicate every descriptor that will be proxied, and start the file server on ``addr`` unless it runs already."""
+    async def open(self, facts: ProcessFacts, addr: str, *, is_part: bool = False) -> None:
+        """Duplicate every descriptor that will be proxied, and start the file server on ``addr`` unless it runs already.
+
+        A part gets its job's credentials from ``facts``: its deputy may lack the job's groups, and its tree is only a host's claim.
+        """
         if facts.sandbox is not None and (self.used or self._replication):
             raise CannotMove(f"{facts.comm} ({facts.pid}) is in a sandbox, which no other node could recreate after home's failure")
         if self._files is not None and not self._serves(facts):  # it has entered a sandbox since a move that failed
@@ -129,6 +132,10 @@ class Resources:
             guest = Guest.of(self._guest.pid, facts.tree)
             if self.root:  # on a guard the deputy may lack some of the groups that its user has at home
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.from_facts(facts)
+            elif is_part:
+                groups = groups if facts.groups is None else {facts.uid: list(facts.groups)}
+                guest = dataclasses.replace(Guest.from_facts(facts), privileged=bool(facts.rights.caps) or 0 in facts.uids)
+                self.network.set_groups(facts.gid, groups[facts.uid])
             if facts.has_view and self.view is None:
                 self.view = View.of(self._guest.pid)
             token = self._keepers.listener.token
