@@ -59,7 +59,7 @@ class Guest:
     def from_facts(cls, facts: ProcessFacts) -> Guest:
         """Return the ids that home recorded in ``facts``."""
         uids, gids = {facts.uid, *facts.uids}, {facts.gid, *facts.gids, *(facts.groups or ())}
-        return cls(facts.uid, facts.gid, frozenset(uids), frozenset(gids), bool(facts.privileges) or 0 in uids)
+        return cls(facts.uid, facts.gid, frozenset(uids), frozenset(gids), bool(facts.rights.caps) or 0 in uids)
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> Guest:

@@ -134,7 +134,7 @@ class Resources:
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.from_facts(facts)
             elif is_part:
                 groups = groups if facts.groups is None else {facts.uid: list(facts.groups)}
-                guest = dataclasses.replace(Guest.from_facts(facts), privileged=bool(facts.rights.caps) or 0 in facts.uids)
+                guest = Guest.from_facts(facts)
                 self.network.set_groups(facts.gid, groups[facts.uid])
             if facts.has_view and self.view is None:
                 self.view = View.of(self._guest.pid)
