@@ -66,3 +66,14 @@ def test_the_server_does_not_wait_for_a_keeper_whose_messages_are_held(ends: End
             ticket = later
         server.sendall(ticket)
     assert keeper.recv(9) == b"signal"
+
+
+@pytest.mark.thorough
+def test_input_is_held_for_as_long_as_the_server_waits_for_a_silent_host(ends: Ends) -> None:
+    """That host may have installed software cached for a minute."""
+    agent, keeper, server = ends
+    agent.sendall(b"input")
+    ticket = server.recv(8)
+    assert not readable(keeper.fileno(), seconds=6.5)
+    server.sendall(ticket)
+    assert keeper.recv(9) == b"input"
