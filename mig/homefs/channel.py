@@ -261,7 +261,7 @@ class Channel:
                 nodes.forget(*p.FORGET_ONE.unpack_from(r.body, 8 + i * p.FORGET_ONE.size))
         elif op == p.PIN:
             with contextlib.suppress(OSError):  # the next request with this handle tries again, and gets the error
-                self._home.operations.handles.file(p.U64.unpack_from(r.body)[0])
+                self._home.operations.handles.pin(p.U64.unpack_from(r.body)[0])
         elif op == p.RETURN_LOCKS:
             locks.return_delegation(r.unique)
         elif op == p.INTERRUPT:

@@ -84,8 +84,8 @@ class HandleTable:
     def __init__(self) -> None:
         self.files: dict[int, OpenFile] = {}
         self.directories: dict[int, OpenDirectory] = {}
-        self.pin: Callable[[int], OpenFile | None] = lambda number: None
-        """Opens the file behind a handle that the host has made up (:mod:`mig.homefs.coherence.host_cache`)."""
+        self.pin: Callable[[int], None] = lambda number: None
+        """Opens the file or directory behind a handle that the host has made up (:mod:`mig.homefs.coherence.host_cache`)."""
         self._next = 1
         self._lock = threading.Lock()
 
@@ -102,8 +102,9 @@ class HandleTable:
 
     def file(self, number: int) -> OpenFile:
         """Return the open file with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
-        f = self.files.get(number) or self.pin(number)
-        if f is None:
+        if number not in self.files:
+            self.pin(number)
+        if (f := self.files.get(number)) is None:
             raise OSError(errno.EBADF, "no such file handle")
         return f
 
@@ -114,8 +115,9 @@ class HandleTable:
 
     def directory(self, number: int) -> OpenDirectory:
         """Return the open directory with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
-        d = self.directories.get(number)
-        if d is None:
+        if number not in self.directories:
+            self.pin(number)
+        if (d := self.directories.get(number)) is None:
             raise OSError(errno.EBADF, "no such directory handle")
         return d
 

@@ -151,7 +151,7 @@ class Mount:
         else:
             self._host_cache: HostCacheLayer = HostCacheLayer(
                 self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
-                lambda: bool(server.undo_log.retained.names), self._lags,
+                lambda: bool(server.undo_log.retained.names), self._lags, lambda: self._home_only.poll_directories(),
             )  # fmt: skip
         self._write_behind = WriteBehindLayer(
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
@@ -329,9 +329,9 @@ class Mount:
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        missing = []
+        missing = self._host_cache.stale_directory(directory) if renamed or not name else []
         if added or not name:
-            missing = self._host_cache.stale_names(directory, name)
+            missing += self._host_cache.stale_names(directory, name)
             self.nodes.negatives.break_leases([node := self.nodes.by_id.get(self.nodes.number(directory) or 0)])
             if name and node is not None and node.negative_until and self.operations.expires_only:
                 self.nodes.negatives.note_added(node, name)

@@ -96,6 +96,7 @@ WRITE_CACHE = 1 << 0  # in the flags of WRITE: from dirty pages, not from write(
 LOCKOWNER = 1 << 1  # in the flags of READ and WRITE: direct I/O of a system call, not the page cache's
 FOPEN_DIRECT_IO = 1 << 0
 FOPEN_KEEP_CACHE = 1 << 1
+FOPEN_CACHE_DIR = 1 << 3
 FOPEN_NOFLUSH = 1 << 5  # Linux 5.16
 ONLY_MAPPED = os.O_RDONLY | os.O_APPEND | os.O_DSYNC
 """A meaningless combination of open(2) flags by which a cell signals that the guest only maps this file and gets no descriptor."""

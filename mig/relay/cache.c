@@ -1,8 +1,8 @@
 /* cache: the host's relay repeats replies that home has marked as cacheable (mig/homefs/coherence/host_cache.py).
  *
- * It caches that a name is missing, that an access is permitted, and that a code file may be opened for reading. It also answers the READs
- * of a small file whose contents came with its OPEN, and the READDIR after a directory's last name. A missing name becomes a negative
- * dentry only if home has leased its directory (mig/homefs/coherence/negative_entries.py).
+ * It caches that a name is missing, that an access is permitted, and that a code file or an installed directory may be opened for reading.
+ * It also answers the READs of a small file whose contents came with its OPEN, and the READDIR after a directory's last name. A missing name
+ * becomes a negative dentry only if home has leased its directory (mig/homefs/coherence/negative_entries.py).
  *
  * A directory's listing (mig/homefs/coherence/listings.py) shows that all other names are missing. It outlasts the guest's own changes: a
  * name is added when the request that makes it is sent, and removed when its UNLINK or RMDIR has succeeded.
@@ -223,6 +223,16 @@ static void keep_end(struct cache *k, const struct entry *e, const unsigned char
 
 /* -- repeated replies --------------------------------------------------------------------------------------------------------- */
 
+static int opens(uint32_t opcode)
+{
+	return opcode == FUSE_OPEN || opcode == FUSE_OPENDIR;
+}
+
+static int releases(uint32_t opcode)
+{
+	return opcode == FUSE_RELEASE || opcode == FUSE_RELEASEDIR;
+}
+
 static const struct entry *find(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
 {
 	static struct entry unlisted = {.error = ENOENT};
@@ -234,7 +244,7 @@ static const struct entry *find(struct cache *k, const struct fuse_in_header *in
 	const struct entry *e = *slot(k, in, body);
 	if (!e || !fuse_is_same(&e->in, e->body, in, body) || e->generation != cache_generation(k, in->nodeid))
 		return NULL;
-	return in->opcode == FUSE_OPEN || now_ms() - e->sent_at < MISSING_MS ? e : NULL; /* a file's entry and attributes have a timeout */
+	return opens(in->opcode) || now_ms() - e->sent_at < MISSING_MS ? e : NULL; /* a file's entry and attributes have a timeout */
 }
 
 int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
@@ -242,7 +252,7 @@ int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned c
 	return find(k, in, body) != NULL;
 }
 
-/* Answer a LOOKUP, ACCESS or OPEN from the cache if possible. */
+/* Answer a LOOKUP, ACCESS, OPEN or OPENDIR from the cache if possible. */
 static int replay(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
 {
 	struct cache *k = c->cache;
@@ -253,7 +263,7 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	struct fuse_entry_out negative = {.entry_valid = left / 1000, .entry_valid_nsec = left % 1000 * 1000000};
 	if (left > 0)
 		return fuse_reply(c->plain, in->unique, 0, &negative, sizeof negative);
-	if (in->opcode != FUSE_OPEN)
+	if (!opens(in->opcode))
 		return fuse_reply(c->plain, in->unique, e->error, NULL, 0);
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
@@ -349,9 +359,9 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	memcpy(&first, body, size < sizeof first ? size : sizeof first);
 	find_changes(&in, first, changes);
 	int is_readdir = (in.opcode == FUSE_READDIR || in.opcode == FUSE_READDIRPLUS) && size >= sizeof(struct fuse_read_in);
-	int cacheable = in.opcode == FUSE_LOOKUP || in.opcode == FUSE_ACCESS || in.opcode == FUSE_OPEN;
+	int cacheable = in.opcode == FUSE_LOOKUP || in.opcode == FUSE_ACCESS || opens(in.opcode);
 	cacheable = cacheable && !changes[0] && in.uid && in.len == n && size <= NAME_MAX_BYTES;
-	if ((cacheable && replay(c, &in, body)) || (in.opcode == FUSE_RELEASE && release(c, &in, first)))
+	if ((cacheable && replay(c, &in, body)) || (releases(in.opcode) && release(c, &in, first)))
 		return 0;
 	if ((in.opcode == FUSE_READ && size >= sizeof(struct fuse_read_in) && read_small(c, &in, body)) || (is_readdir && read_end(c, &in, body)))
 		return 0;
@@ -373,7 +383,7 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
 	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE | WANTS_LEASE : 0) | (lists ? WANTS_LISTING : 0));
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
-		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
+		if ((!o->pinned && o->in.nodeid == in.nodeid && !releases(in.opcode)) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
 	return n;
 }
@@ -404,7 +414,7 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	} else if (marks & CACHEABLE && (e->in.opcode == FUSE_READDIR || e->in.opcode == FUSE_READDIRPLUS)) {
 		keep_end(k, e, message + sizeof out, n - sizeof out);
 	}
-	int is_open = e->in.opcode == FUSE_OPEN && !out.error && n >= sizeof out + sizeof opened;
+	int is_open = opens(e->in.opcode) && !out.error && n >= sizeof out + sizeof opened;
 	if (is_open) {
 		memcpy(&opened, message + sizeof out, sizeof opened);
 		e->open_flags = opened.open_flags;

@@ -8,6 +8,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 * An open of a code file or program is revoked by the next event of the file itself (:mod:`.file_watches`).  No lease is held for it, so
   programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.  Until then the
   guest may have it mapped, so a change invalidates its pages too.
+* The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
 * Attributes come with the end of a file or directory (``mig/relay/attributes.c``).  They are revoked like those that the kernel has.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
@@ -33,6 +34,7 @@ from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.listings import ListingLayer
+from mig.homefs.coherence.readdir_cache import ReaddirCacheLayer
 from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.node import Version, settled, version
@@ -77,11 +79,12 @@ class HostCacheLayer:
     """The layer of a mount's dispatch table that marks replies as cacheable, and tracks them for revocation.
 
     ``hides`` tells whether the undo log hides names that exist.  ``lags`` tells whether the host has yet to apply an invalidation.
+    ``on_directory`` is called when a directory has been opened without an OPENDIR.
     """
 
     def __init__(
         self, operations: Operations, policy: Policy, changes: DirectoryWatcher, sharing: SharingTracker, invalidate: Revoke,
-        notify: Callable[[list[bytes]], None], hides: Callable[[], bool], lags: Callable[[], bool],
+        notify: Callable[[list[bytes]], None], hides: Callable[[], bool], lags: Callable[[], bool], on_directory: Callable[[], None],
     ) -> None:  # fmt: skip
         self._o, self._policy, self._changes, self._sharing = operations, policy, changes, sharing
         self._invalidate, self._notify, self._hides, self._lags = invalidate, notify, hides, lags
@@ -90,6 +93,8 @@ class HostCacheLayer:
         self._opens: dict[int, _CachedOpen] = {}
         self._accessed: set[int] = set()  # regular files; a directory counts as one with missing names
         self._listings = ListingLayer(operations, changes, notify, lambda: policy.opens and not policy.sees_misses and not hides())
+        self._directories = ReaddirCacheLayer(operations.nodes, lambda: policy.opens and not policy.is_logged)
+        self._on_directory = on_directory
         self._released: dict[int, None] = {}
         self._lock = threading.Lock()
         self._pinning = threading.Lock()
@@ -105,6 +110,8 @@ class HostCacheLayer:
         own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
         own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir, p.OPENDIR: self._opendir}
+        own[p.RELEASEDIR] = self._release
+        table = self._directories.wrap(table)
         return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
@@ -124,6 +131,10 @@ class HostCacheLayer:
                 return listed
             del self._missing[number]
         return [stale_file(number, attributes_only=True)]
+
+    def stale_directory(self, directory: Key) -> list[bytes]:
+        """Return the invalidations for any change of the names or attributes of ``directory``."""
+        return self._directories.stale(self._o.nodes.number(directory) or 0)
 
     def stale_open(self, key: Key) -> list[bytes]:
         """Return the invalidations for an open of, or a change to, the file ``key`` at home."""
@@ -161,7 +172,7 @@ class HostCacheLayer:
             self._missing = {number: names for number, names in self._missing.items() if number in but}
             self._accessed, self._names = self._accessed.intersection(but), sum(map(len, self._missing.values()))
         stale = [stale_file(number, attributes_only=True) for number in nodes if number not in but]
-        return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale(but)
+        return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale(but) + self._directories.all_stale(but)
 
     def _opendir(self, inner: Do, r: Request) -> bytes | int | Deferred:
         if self._policy.is_logged and not r.uid and r.cache & p.HAS_CACHE:
@@ -338,25 +349,27 @@ class HostCacheLayer:
         is_watched = openers.filesystem(node.fd) in openers.OWN and self._changes.files.watch_opens(node.key, node.fd)
         return is_watched and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
 
-    def _pin(self, handle: int) -> OpenFile | None:
-        """Open the file behind a handle that the host has made up, unless that is done.  Returns None if there is no such handle."""
-        number = (handle & ~p.LOCAL_HANDLE) >> 32
+    def _pin(self, handle: int) -> None:
+        """Open the file or directory behind a handle that the host has made up, unless that is done or there is no such handle."""
+        number, handles = (handle & ~p.LOCAL_HANDLE) >> 32, self._o.handles
         with self._pinning:
-            if (f := self._o.handles.files.get(handle)) is not None:
-                return f
-            if not handle & p.LOCAL_HANDLE or handle in self._released or (cached := self._opens.get(number)) is None:
-                return None
+            if not handle & p.LOCAL_HANDLE or handle in self._released or handle in handles.files or handle in handles.directories:
+                return
+            if (directory := self._directories.pin(number)) is not None:
+                handles.directories[handle] = directory
+                self._on_directory()
+            if (cached := self._opens.get(number)) is None:
+                return
             node = self._o.nodes.get(number)
             with syscalls.as_root():  # the guest had the permission when it opened the file
                 fd = self._sharing.open(node.key, f"/proc/self/fd/{node.fd}", os.O_RDONLY | os.O_CLOEXEC)
             unchanged = version(os.fstat(fd)) == cached.version and self._sharing.cache_mode(node.key) is CacheMode.ALONE
             node.opened, node.version = cached.version if unchanged else None, None
             node.handles += 1
-            f = self._o.handles.files[handle] = OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True)
+            handles.files[handle] = OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True)
         if not unchanged:
             self._sharing.was_opened_at(node.key, cached.version)
             self._invalidate(node.key, lambda: None)
-        return f
 
     def _release(self, inner: Do, r: Request) -> bytes | int | Deferred:
         if (handle := p.RELEASE_IN.unpack_from(r.body)[0]) & p.LOCAL_HANDLE:

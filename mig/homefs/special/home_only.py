@@ -31,6 +31,11 @@ _SYNCER_S = 1.0
 """Seconds for which a thread that has synced a directory is known to be neither flock(1) nor a shell, unless it executes a program."""
 
 
+def may_precede_lock(directory: Node, flags: int) -> bool:
+    """Return whether an open of ``directory`` with these ``flags`` may be that of flock(1) or a shell."""
+    return not flags & _TO_WALK and directory.name != _LOCALE
+
+
 class HomeOnlyLayer:
     """The layer of a mount's dispatch table that detects the use of named pipes and directory locks."""
 
@@ -45,6 +50,12 @@ class HomeOnlyLayer:
         """Return ``table`` with the handlers of this layer."""
         own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir, p.FSYNCDIR: self._fsyncdir, p.OPEN: self._open}
         return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
+
+    def poll_directories(self) -> None:
+        """Check for locks on directories for as long as the guest has any open."""
+        with self._lock:
+            if not self._polls and self._o.keeper_answers:
+                self._poll_later(POLL_S[0])
 
     def _pipe(self, reply: bytes | int | Deferred) -> Node | None:
         node = self._o.nodes.by_id.get(p.U64.unpack_from(reply)[0]) if isinstance(reply, bytes) else None
@@ -74,11 +85,9 @@ class HomeOnlyLayer:
         reply = inner(r)
         if not self._o.keeper_answers:
             return reply
-        with self._lock:
-            if not self._polls:
-                self._poll_later(POLL_S[0])
+        self.poll_directories()
         node, flags = self._o.nodes.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
-        if r.uid == 0 or flags & _TO_WALK or node.name == _LOCALE or not isinstance(reply, bytes):
+        if r.uid == 0 or not may_precede_lock(node, flags) or not isinstance(reply, bytes):
             return reply
         if time.monotonic() < self._syncers.get(r.pid, 0.0):  # databases open their directory at each commit
             return reply
