@@ -12,11 +12,11 @@
 #include <linux/fuse.h>
 #include <string.h>
 
-enum { KEEP_MS = 20 };
+enum { KEEP_MS = 20, CREATED = sizeof(struct fuse_entry_out) + sizeof(struct fuse_open_out) };
 
 static struct {
 	uint64_t node;   /* 0: there is none */
-	uint64_t unique; /* of its GETATTR or READ that awaits home's reply, or 0 */
+	uint64_t unique; /* of its CREATE, GETATTR or READ that awaits home's reply, or 0 */
 	size_t expected; /* the length of that reply's body */
 	int is_known, is_written;
 	long asked_at;
@@ -34,6 +34,8 @@ void own_writes_request(const struct fuse_in_header *in, const void *body, int i
 	const struct fuse_read_in *read = body;
 	if (is_alone && in->opcode == FUSE_GETATTR && get->getattr_flags & FUSE_GETATTR_FH) {
 		file = (typeof(file)){in->nodeid, in->unique, sizeof(struct fuse_attr_out), .asked_at = now_ms()};
+	} else if (is_alone && in->opcode == FUSE_CREATE) { /* the directory stands in until the reply names the file */
+		file = (typeof(file)){in->nodeid, in->unique, CREATED, .asked_at = now_ms()};
 	} else if (is_alone && in->opcode == FUSE_READ && in->nodeid == file.node && read->offset < file.attr.size) {
 		uint64_t rest = file.attr.size - read->offset;
 		file.unique = in->unique, file.expected = rest < read->size ? rest : read->size;
@@ -42,16 +44,24 @@ void own_writes_request(const struct fuse_in_header *in, const void *body, int i
 	}
 }
 
+static void learn(uint64_t node, const struct fuse_attr *attr, int is_cacheable)
+{
+	file.node = is_cacheable ? node : 0; /* or it is shared with home */
+	file.attr = *attr, file.is_known = 1;
+}
+
 void own_writes_reply(uint64_t unique, const unsigned char *body, size_t size)
 {
 	struct fuse_attr_out out;
-	if (unique != file.unique || size != file.expected) {
+	struct fuse_entry_out entry;
+	if (!file.node || unique != file.unique || size != file.expected) {
 		own_writes_forget();
 	} else if (!file.is_known && size == sizeof out) {
 		memcpy(&out, body, sizeof out);
-		file.attr = out.attr, file.is_known = 1;
-		if (!out.attr_valid && !out.attr_valid_nsec) /* it is shared with home */
-			own_writes_forget();
+		learn(file.node, &out.attr, out.attr_valid || out.attr_valid_nsec);
+	} else if (!file.is_known && size == CREATED) {
+		memcpy(&entry, body, sizeof entry);
+		learn(entry.nodeid, &entry.attr, !entry.attr.size && (entry.attr_valid || entry.attr_valid_nsec));
 	}
 	file.unique = 0;
 }

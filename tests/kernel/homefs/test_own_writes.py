@@ -50,3 +50,14 @@ def test_reads_between_writes_need_no_request_and_stat_is_homes(guest):
     guest.do("fd = os.open('it', os.O_RDWR | os.O_CREAT)")
     until(lambda: round_trips() < 10)
     assert guest.ask("mtime") == (guest.here / "it").stat().st_mtime_ns
+
+
+def test_the_first_read_of_a_new_file_needs_no_request(guest):
+    def round_trips():
+        guest.home.requests()
+        guest.do("fd = os.open('it', os.O_RDWR | os.O_CREAT); os.write(fd, b'x' * 4096); assert os.pread(fd, 9, 4094) == b'xx'")
+        counts = guest.home.requests()
+        guest.do("os.close(fd); os.unlink('it')")
+        return counts[p.GETATTR] + counts[p.READ]
+
+    until(lambda: not round_trips())
