@@ -29,7 +29,7 @@ enum { WINDOW = 1 << 20 };                      /* the most disk space that unco
 #define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
 #define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
-enum { HANDLES = 256, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2 };
+enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2 };
 enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
@@ -58,6 +58,7 @@ static struct request *requests;
 static struct delegation handles[HANDLES];
 static uint32_t epoch;         /* incrementing it revokes all delegations */
 static int has_locks;          /* the mount has had a lock request, so closing a file may release a lock */
+static char was_locked[NODES]; /* likewise for each node */
 
 static uint64_t promised, synced, confirmed; /* running totals, in bytes of disk space; other requests count as their length */
 static uint64_t written;                     /* the value of promised after the last write */
@@ -232,6 +233,7 @@ static int defer_attributes(struct conn *c, const struct fuse_in_header *in, con
 static int answer(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
 {
 	const struct delegation *d;
+	int may_unlock = was_locked[in->nodeid % NODES];
 	switch (in->opcode) {
 	case FUSE_WRITE:
 		d = find(in->nodeid, b->handle);
@@ -243,9 +245,9 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	case FUSE_SETATTR:
 		return defer_attributes(c, in, &b->attr, message);
 	case FUSE_FLUSH:
-		return find(in->nodeid, b->handle) && (has_locks ? defer(c, in, message, in->len) : fuse_reply(c->plain, in->unique, 0, NULL, 0));
+		return find(in->nodeid, b->handle) && (may_unlock ? defer(c, in, message, in->len) : fuse_reply(c->plain, in->unique, 0, NULL, 0));
 	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
-		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, has_locks || d->is_writable ? in->len : 0);
+		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, may_unlock || d->is_writable ? in->len : 0);
 	case FUSE_SETLK: case FUSE_SETLKW:
 		return locks_cover(in->nodeid, &b->lock) && defer(c, in, message, in->len);
 	}
@@ -305,7 +307,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	memcpy(&in, message, sizeof in);
 	memcpy(&b, message + sizeof in, n - sizeof in < sizeof b ? n - sizeof in : sizeof b);
 	int is_lock = in.opcode == FUSE_SETLK || in.opcode == FUSE_SETLKW;
-	has_locks |= is_lock;
+	has_locks |= is_lock, was_locked[in.nodeid % NODES] |= is_lock;
 	locks_expire();
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);

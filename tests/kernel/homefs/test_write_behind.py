@@ -354,3 +354,8 @@ def test_a_counter_under_a_lock_loses_nothing(relay_build: str, tmp_path: Path, 
         guest.do("ends = True; adder.join()")
         assert guest.ask("os.fstat(db).st_size - added") == 30
         assert guest.home.requests()[p.SETLKW | ANSWERED]
+
+
+def test_a_lock_on_one_file_does_not_send_the_closes_of_others_home(guest: RelayedGuest) -> None:
+    guest.do("import fcntl; fcntl.lockf(os.open('locked', os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX)")
+    assert not waits(guest, "os.close(os.open('other', os.O_WRONLY | os.O_CREAT))", p.FLUSH | ANSWERED)
