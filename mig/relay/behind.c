@@ -29,7 +29,8 @@ enum { WINDOW = 1 << 20 };                      /* the most disk space that unco
 #define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
 #define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
-enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2 };
+enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192 };
+enum { LINGER_MS = 2, STREAM_MS = 10 }; /* how long a request is queued; a run of consecutive writes, if it is alone */
 enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
@@ -70,7 +71,7 @@ static struct {
 	uint64_t count;
 } waiter = {-1, 0};                          /* see behind_notify */
 static int is_due;
-static long due_at;
+static long queued_at, due_at;
 
 int behind_has(const struct conn *c)
 {
@@ -98,7 +99,8 @@ static unsigned char *append(struct conn *c, const void *data, size_t n)
 	if (n > queue.size - queue.to)
 		abort(); /* the device is not read while half a window is queued */
 	if (!queue.to)
-		due_at = now_ms() + LINGER_MS;
+		queued_at = now_ms();
+	due_at = queued_at + LINGER_MS;
 	sender = c, last_write = NULL, queue.to += n;
 	return memcpy(queue.data + queue.to - n, data, n);
 }
@@ -178,6 +180,8 @@ static int coalesce(struct conn *c, const struct fuse_write_in *w, const unsigne
 	append(c, data, w->size);
 	last.in.len += w->size, last.w.size += w->size;
 	last_write = memcpy(at, &last, sizeof last);
+	if (at == queue.data)
+		due_at = queued_at + STREAM_MS;
 	return 1;
 }
 
