@@ -220,7 +220,8 @@ class HostCacheLayer:
     def _track_missing(self, number: int, name: bytes, error: int | None) -> bool:
         """Record that ``name`` is missing or its directory may not be searched, and return whether a change is sure to be noticed."""
         directory = self._o.nodes.get(number)
-        if not name.isascii() or not self._changes.reports_all(directory.key) or self._o.is_toolbox(number) or self._hides():
+        is_constant = name == b"selinux" and self._o.nodes.known_path(number) == "/sys/fs"  # made at boot; ls, cp and sed look for it
+        if not name.isascii() or not (is_constant or self._changes.reports_all(directory.key)) or self._o.is_toolbox(number) or self._hides():
             return False
         if self._names >= MAX_NAMES:
             self._notify(self.all_stale())
@@ -334,7 +335,8 @@ class HostCacheLayer:
     def _track_open(self, number: int, flags: int, opened: Version | None) -> bool:
         """Record an open of version ``opened``, and return whether the next use of the file at home is sure to be noticed."""
         node, last = self._o.nodes.get(number), self._opens.get(number)
-        if last is not None and last.revoked_at is not None and time.monotonic() - last.revoked_at < BUSY_S:
+        is_busy = last is not None and last.revoked_at is not None and time.monotonic() - last.revoked_at < BUSY_S
+        if last is not None and is_busy and (node.handles < 2 or last.version != opened):  # while it stays open, readers revoke nothing
             return False
         # Without EXPIRE_ONLY, only the OPEN request detects that the host has used a stale entry.
         if not self._o.expires_only or not node.has_timestamps or opened is None or settled(opened) is None:

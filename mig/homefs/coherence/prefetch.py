@@ -56,7 +56,7 @@ class PrefetchLayer:
         if r.cache & p.IS_PREFETCH:
             return self._serve(self._host_cache.open_ahead, r)
         reply = inner(r)
-        if self._host_cache.opens_ahead:
+        if self._host_cache.opens_ahead and self._o.nodes.get(r.node).has_timestamps:  # or its pages do not outlast a close
             self._mark(r, isinstance(reply, bytes) and p.OPEN_OUT.unpack_from(reply)[1] & ~p.FOPEN_KEEP_CACHE == p.FOPEN_NOFLUSH)
         return reply
 

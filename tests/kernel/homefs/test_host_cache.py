@@ -363,3 +363,14 @@ def test_an_old_host_knows_a_names_new_type_after_the_barrier(relay_build: str, 
         guest.home.pass_barrier()
         put(it / "inside" if was_file else it, "new")
         assert guest.ask("read('it/inside')" if was_file else "open('it', 'r+').read()") == "new"
+
+
+def test_the_lookup_with_which_libselinux_starts_is_cached(guest: Guest) -> None:
+    guest.do(f"sysfs = os.open('{guest.host.root}/sys/fs', os.O_PATH)")
+
+    def is_cached() -> bool:
+        guest.home.requests()
+        assert guest.ask("[os.access('selinux', 0, dir_fd=sysfs) for _ in range(10)]") == [os.path.exists("/sys/fs/selinux")] * 10
+        return guest.home.requests()[p.LOOKUP] < 3
+
+    until(is_cached)
