@@ -9,7 +9,8 @@ all such replies for it, so they are ordered like its attributes: before later r
   programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.  Until then the
   guest may have it mapped, so a change invalidates its pages too.
 * The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
-* Attributes come with the end of a file or directory (``mig/relay/attributes.c``).  They are revoked like those that the kernel has.
+* Attributes come with the end of a file or directory, and when a changed file is opened for writing (``mig/relay/attributes.c``).  They
+  are revoked like those that the kernel has.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
 
@@ -198,7 +199,7 @@ class HostCacheLayer:
         return n <= p.MAX_WRITE // 2 and p.READ_IN.unpack_from(r.body)[1] + n >= self._o.nodes.get(r.node).host_size
 
     def _with_attributes(self, r: Request, reply: bytes) -> bytes:
-        """Attach the attributes of the node to a ``reply`` after which the host's kernel drops its atime, if the relay wants them."""
+        """Attach the attributes of the node to a ``reply`` after which the host's kernel lacks some of them, if the relay wants them."""
         if r.cache & p.WANTS_ATTRIBUTES and (attributes := self._o.nodes.attributes_ahead(r.node)):
             r.unique |= p.HAS_ATTRIBUTES
             return reply + attributes
@@ -282,8 +283,10 @@ class HostCacheLayer:
 
     def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = inner(r)
-        if not r.cache & p.WOULD_CACHE or not isinstance(reply, bytes):  # the relay would cache only opens for reading
+        if not isinstance(reply, bytes):
             return reply
+        if not r.cache & p.WOULD_CACHE:  # the relay would cache only opens for reading; stdio calls fstat before its first write
+            return self._with_attributes(r, reply) if self._o.nodes.get(r.node).dropped else reply
         handle, flags, _ = p.OPEN_OUT.unpack(reply)
         if not flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
             contents = self._contents(self._o.handles.file(handle))

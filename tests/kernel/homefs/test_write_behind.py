@@ -359,3 +359,14 @@ def test_a_counter_under_a_lock_loses_nothing(relay_build: str, tmp_path: Path, 
 def test_a_lock_on_one_file_does_not_send_the_closes_of_others_home(guest: RelayedGuest) -> None:
     guest.do("import fcntl; fcntl.lockf(os.open('locked', os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX)")
     assert not waits(guest, "os.close(os.open('other', os.O_WRONLY | os.O_CREAT))", p.FLUSH | ANSWERED)
+
+
+@pytest.mark.parametrize(("flag", "sizes"), [(os.O_APPEND, range(20)), (os.O_TRUNC, [0] * 20)])
+def test_a_stat_after_an_open_for_writing_does_not_wait(guest: RelayedGuest, flag: int, sizes: list[int]) -> None:
+    reopens = f"""
+for size in {sizes}:
+    fd = os.open('out', os.O_WRONLY | os.O_CREAT | {flag})
+    assert os.fstat(fd).st_size == size
+    os.write(fd, b'x'), os.close(fd)
+os.unlink('out')"""
+    until(lambda: waits(guest, reopens, p.GETATTR) < 10)
