@@ -52,8 +52,8 @@ class DirectoryWatcher:
         self._is_dirty = False
         self.checked_at = 0.0
         """When a request last checked for events (monotonic)."""
-        self.had_only_opens = False
-        """Whether the last batch of events had nothing but opens."""
+        self.was_irrelevant = False
+        """Whether the last batch of events needed no invalidation."""
         self.batches = 0
         """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
@@ -138,7 +138,6 @@ class DirectoryWatcher:
         """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
         out: list[list[bytes]] = [[] for _ in mounts]
         seen = set()
-        self.had_only_opens = all(event.mask == inotify.IN_OPEN for event in events)
         for event in events:
             watch, mask, name = event
             if not mask & _UNIQUE or mask == inotify.IN_OPEN:
@@ -162,6 +161,7 @@ class DirectoryWatcher:
             elif (file := self.files.heard(event)) is not None:
                 for mount, stale in zip(mounts, out, strict=True):
                     stale += mount.used(file, is_watched=not mask & _UNIQUE)
+        self.was_irrelevant = not any(out)
         return out
 
     def mark_clean(self, batches: int) -> None:

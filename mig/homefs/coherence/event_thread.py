@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 
 BETWEEN_S = 0.005
 """Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
-AFTER_OPENS_S = 0.025
-"""Further seconds after mere opens.  A compiler at home causes one for each header, in the file server of every guest that has it."""
+BACKOFF_S = 0.025
+"""Further seconds after irrelevant events.  A compiler at home causes them in every file server: it opens headers, and writes to /tmp."""
 REQUEST_S = 0.002
 """Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 _RETRY_S = 0.1
@@ -102,7 +102,7 @@ class EventThread:
             if time.monotonic() - self._changes.checked_at > REQUEST_S:
                 self._changes.catch_up()
             self._poll.unregister(self._changes.fd)
-            self._deaf_until = time.monotonic() + BETWEEN_S + AFTER_OPENS_S * self._changes.had_only_opens
+            self._deaf_until = time.monotonic() + BETWEEN_S + BACKOFF_S * self._changes.was_irrelevant
         if self._mount_table in ready:
             self._changes.catch_up()
         if self._signals in ready:

@@ -222,7 +222,8 @@ class HostCacheLayer:
         """Record that ``name`` is missing or its directory may not be searched, and return whether a change is sure to be noticed."""
         directory = self._o.nodes.get(number)
         is_constant = name == b"selinux" and self._o.nodes.known_path(number) == "/sys/fs"  # made at boot; ls, cp and sed look for it
-        if not name.isascii() or not (is_constant or self._changes.reports_all(directory.key)) or self._o.is_toolbox(number) or self._hides():
+        is_reliable = is_constant or self._changes.reports_all(directory.key)
+        if not name.isascii() or not is_reliable or self._o.is_toolbox(number) or self._hides():
             return False
         if self._names >= MAX_NAMES:
             self._notify(self.all_stale())
