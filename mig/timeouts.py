@@ -220,6 +220,8 @@ AGENT = WhileFrozen(10.0)
 """Timeout for the home agent to answer its keeper."""
 LAST_WORDS = Work(600.0)
 """How long a former host keeps a socket that the guest closed, so that the peer can receive the remaining data."""
+STALLED_PEER = Work(60.0)
+"""How long a guest's exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
 CHANNELS = Work(10.0)
 """Timeout for the channels of a new cell to connect to the agent."""
 OUTPUT = Work(30.0)

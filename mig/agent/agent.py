@@ -233,6 +233,7 @@ class Agent:
         self.children.on_keeper_closed(k.epoch)
         if k.epoch < self.guest.life.epoch:
             self.resources.network.drop(k.epoch)
+        self.resources.network.left_behind.give_up(k.epoch)
 
     async def _on_keeper_message(self, k: KeeperLink, m: wire.Map) -> None:
         g = self.guest

@@ -310,10 +310,10 @@ class HostSource(SourceBase):
 
     async def _let_finish(self) -> None:
         """Tell home which closed connections are still sending, so that they can finish from this node after the guest has left."""
-        if self.keeper.network.used and (last := await asyncio.to_thread(inet.closing, self.pid)):
+        if self.keeper.network.used and (last := await asyncio.to_thread(inet.unacknowledged, self.pid)):
             self.finishes = True
             told = [(c.protocol, c.local, c.remote) for c in last]
-            await self.keeper.ask_agent(home.LetFinish(connections=told), home.NetworkHeld)
+            await self.keeper.ask_agent(home.LetFinish(connections=told, unsent=sum(last.values())), home.NetworkHeld)
 
     # -- steps -----------------------------------------------------------------------------------------------------------------
 

@@ -342,7 +342,7 @@ class Keeper(RunningKeeper):
         if source.finishes:
             # the closed connections finish sending from the otherwise empty cell
             await asyncio.to_thread(source.group.kill)
-            await self.network.finish()
+            await self.network.finish(self.tell_agent)
         await source.close()
 
 

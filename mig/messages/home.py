@@ -399,6 +399,15 @@ class LetFinish(Message, op="let finish", by="the keeper", answered=(NetworkHeld
 
     connections: list[tuple[str, tuple[str, int], tuple[str, int]]]
     """Protocol, local endpoint and remote endpoint of each connection."""
+    unsent: int | None = None
+    """As in :class:`Unsent`, which an older keeper never sends."""
+
+
+@record(frozen=True, kw_only=True)
+class Unsent(Message, op="unsent", by="the keeper"):
+    """The peers of the connections that the guest has closed on this earlier host have yet to acknowledge ``size`` bytes."""
+
+    size: int
 
 
 @record(frozen=True, kw_only=True)
@@ -867,7 +876,7 @@ NEWS = (
 )
 QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
-    AskEnds, AskRefused, AskBusy, Answer, PortsWanted, PortsUsed,
+    AskEnds, AskRefused, AskBusy, Answer, PortsWanted, PortsUsed, Unsent,
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,

@@ -38,6 +38,7 @@ from mig.network import (
     wiring,
 )
 from mig.network.guest_ports import GuestPorts
+from mig.network.left_behind import LeftBehind
 from mig.network.ports import Local, Question, about, transport
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
 from mig.network.rules import FAMILIES, Connection, conns, of_connection, of_port
@@ -130,6 +131,7 @@ class HomeNetwork:
         """The timer that retries opening the gate."""
         self._late: dict[int, _Late] = {}
         """The previous cells that still send the remaining data of connections that the guest had closed, by epoch."""
+        self.left_behind = LeftBehind(owner.result_in_doubt)
 
     # -- making it -------------------------------------------------------------------------------------------------------------
 
@@ -397,6 +399,7 @@ class HomeNetwork:
         if self._epoch in self._late:
             self._wires.read(self._tunnels[self._epoch], self._wires.guest)
             self._forget(self._epoch)
+            self.left_behind.note(self._epoch, 0)
         self._wires.pause(self._tunnels[self._epoch], False)
         self._open_again(time.monotonic() + _COPY_ENDS_S)
 
@@ -533,12 +536,13 @@ class HomeNetwork:
 
     # -- lingering -------------------------------------------------------------------------------------------------------------
 
-    def let_finish(self, closed: Iterable[Connection]) -> None:
-        """Keep routing the ``closed`` connections to the cell that the guest is leaving, which must still send their remaining data."""
+    def let_finish(self, closed: Iterable[Connection], unsent: int) -> None:
+        """Keep routing the ``closed`` connections to the cell that the guest is leaving, which must still send ``unsent`` bytes."""
         if self._wires is None or not self._epoch:
             return
         table = self._wires.table
         late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(self._trusted(closed)))
+        self.left_behind.note(self._epoch, unsent)
         chain = table.chain(late.chain), table.rule(late.chain, self._wires.put(late.queue.number))
         named = [m for f, keys in late.keys.items() for m in (*table.add(conns(f), keys), *table.add(rules.late(f), keys, late.chain))]
         self._wires.change(*chain, *named)

@@ -269,9 +269,11 @@ class Resources:
                 elif self._keepers.is_local(k):
                     self.network.hold_here(sockets.of_tree(pids))
                 await k.send(home.NetworkHeld())
-            case home.LetFinish(connections=connections):
-                self.network.let_finish(_connections(connections))
+            case home.LetFinish(connections=connections, unsent=unsent):
+                self.network.let_finish(_connections(connections), unsent or 0)
                 await k.send(home.NetworkHeld())
+            case home.Unsent(size=size):
+                self.network.left_behind.note(k.epoch, size)
             case home.PortsWanted(count=count):
                 self.network.wants(k.epoch, count)
             case home.PortsUsed() as report:

@@ -50,6 +50,9 @@ class Terminator:
             is_abandoned = bool(g.facts.semaphores) and os.WIFSIGNALED(status)
             status = await self._report.flush(externals.received() if is_abandoned else externals.finished()) or status
             externals.set_positions(positions)
+            if left_behind := self._resources.network.left_behind:
+                await self._report.flush(left_behind.wait(is_killed=os.WIFSIGNALED(status)))
+                left_behind.give_up()
         except Exception as e:
             log.exception("the guest's last output was not delivered")
             g.report_error(e)

@@ -15,6 +15,7 @@ from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
+from mig.messages.home import Unsent
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, oversized, sockets
 from mig.network.cell_rules import CellRules
@@ -24,8 +25,6 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
-_STALLED_S = 60.0
-"""Seconds for which an exit waits for a peer that accepts no data. The peer may itself be waiting for that exit."""
 _BRIEF_S = 1.0
 """Seconds for which an exit waits for a FIN's acknowledgement, or for the data of a guest that a signal has killed."""
 _IN_FLIGHT_S = 0.02
@@ -158,14 +157,15 @@ class CellNetwork:
         if self._inside is not None:
             self._inside.deafen(on)
 
-    async def finish(self) -> None:
-        """Wait, with a timeout, until the connections that the guest has closed have sent their remaining data."""
+    async def finish(self, tell: Tell) -> None:
+        """Wait, with a timeout, until the connections that the guest has closed have sent their data, and ``tell`` home the rest."""
         log.info("waiting for closed connections to send their remaining data")
         deadline = time.monotonic() + timeouts.LAST_WORDS()
-        busy = True
-        while busy and time.monotonic() < deadline:
+        left = None
+        while left != {} and time.monotonic() < deadline:
             await asyncio.sleep(0.5)
-            busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
+            left = await asyncio.to_thread(sockets.unacknowledged, self._pid)
+            await tell(Unsent(size=sum(left.values())))
 
     async def drain(self, order: OutputOrder | None, *, is_killed: bool) -> None:
         """Send what the exited guest has left in the cell's network stack, which ends with the cell. Reports data that is lost.
@@ -186,7 +186,7 @@ class CellNetwork:
             unsent = [f"{size} bytes that it had sent to {c.remote[0]} port {c.remote[1]}" for c, size in left.items() if size]
             waited = time.monotonic() - progress_at
             is_pending = bool(unsent) or (is_queued and self._joined)
-            if waited > (_STALLED_S * timeouts.factor() if is_pending and not self._is_impatient else _BRIEF_S):
+            if waited > (timeouts.STALLED_PEER() if is_pending and not self._is_impatient else _BRIEF_S):
                 if is_queued and not (unsent or is_killed):
                     unsent = ["the last packets that it had sent"]
                 losses.report(*(f"{what} were not delivered when it exited" for what in unsent[:3]))
