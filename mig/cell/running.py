@@ -94,7 +94,7 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self._lease.watch())
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
-        self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
+        self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding, self.proxies.order)
         self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(lasting(self.relatives.run, 1.0))
         self._tasks.spawn(self._read_agent())

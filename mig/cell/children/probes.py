@@ -35,7 +35,6 @@ class PidProbes:
         self._proc, self._children, self._tell = f"/proc/{init}/root/proc", children, tell
         self._arrived = {*facts.tree, *facts.tids}
         self._ranges: set[PidRange] = set()
-        self._split_off: set[int] = set()
         self._read_ns = dict.fromkeys(calls, 0)
         """The time up to which each recorder has been read."""
 
@@ -63,13 +62,13 @@ class PidProbes:
         if (current := self._children.pid_range) is not None:
             self._ranges.add(current)
         others = [pid for pid in pids - self._arrived if not any(own.has(pid) for own in self._ranges)]
-        others = sorted({*others, *(pids & self._split_off)})
+        others = sorted({*others, *(pids & self._children.split_off)})
         if others := [pid for pid in others if not os.path.exists(f"{self._proc}/{pid}")]:  # or it has a placeholder
             await self._tell(Probed(pids=sorted(others), from_file=from_file or None))
 
     def on_split(self, pids: Iterable[int]) -> None:
         """Note that these processes have left the guest."""
-        self._split_off.update(pids)
+        self._children.split_off.update(pids)
 
     def close(self) -> None:
         """Stop recording. Idempotent."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import signal
@@ -17,6 +18,7 @@ from mig.cell.agent_link import AgentLink
 from mig.cell.children.scan import MIN_AGE_S, Scanner
 from mig.cell.children.signals import GroupSignals, Receiver
 from mig.cell.guest import Guest
+from mig.cell.resources.output_order import OutputOrder
 from mig.errors import CannotMove
 from mig.kernel import procfs
 from mig.messages.children import AskPids, Cursor, Origin, Pids, Process, Processes
@@ -61,6 +63,10 @@ class ProcessReporter:
         self._scanner, self._group_signals = Scanner(), GroupSignals()
         self._sent: dict[int, Process] = {}
         self._to_repeat: set[int] = set()
+        self._order: OutputOrder | None = None
+        self._delayed: dict[tuple[int, bool], asyncio.Future[None]] = {}  # by PID and whether it has stopped rather than exited
+        self.split_off: set[int] = set()
+        """The processes that have left the cell as the descendants of a part."""
         self._sent_cursor: tuple[int, int] | None = None
         self._host_pids: dict[int, int] = {}
         self._pidfds: dict[int, int] = {}
@@ -88,10 +94,12 @@ class ProcessReporter:
             with self._init_end:
                 yield self.pid_range, self._init_end.fileno()
 
-    def start(self, guest: Guest, tell: Callable[[Message], Awaitable[None]], is_held: Callable[[], bool]) -> None:
+    def start(
+        self, guest: Guest, tell: Callable[[Message], Awaitable[None]], is_held: Callable[[], bool], order: OutputOrder | None
+    ) -> None:
         """Begin to serve the running guest. ``is_held``: whether CRIU may be at work in it, or it has left."""
         if self._link is not None:
-            self._running = guest, tell, is_held
+            self._running, self._order = (guest, tell, is_held), order
             asyncio.get_running_loop().add_reader(self._link, self._read_init)
 
     async def run(self) -> None:
@@ -177,6 +185,8 @@ class ProcessReporter:
             now = {p.pid: p for p in found.values()}
             self._host_pids = {p.pid: here for here, p in found.items()}
             self._watch_exits(set(found))
+            if not everything:
+                now |= self._delay(now, repeated)
             position = cursor.first, cursor.highest // _PID_STEP
             has_changed = now != self._sent or not repeated.isdisjoint(now)
             if has_changed or self._overrun or position != self._sent_cursor:
@@ -185,6 +195,20 @@ class ProcessReporter:
                 for batch in _batches(changed):
                     await tell(Processes(pids=list(now), changed=batch, first=cursor.first, highest=cursor.highest, overrun=overrun))
             return has_changed or has_young
+
+    def _delay(self, now: dict[int, Process], urgent: set[int]) -> dict[int, Process]:
+        """Return, as running, the children whose stop or exit must wait for the guest's output: another writer may take it for its turn."""
+        exits = {pid: p for pid, p in self._sent.items() if pid not in now and pid in self.covered and pid not in self.split_off}
+        stopped = (p for p in now.values() if p.stopped and not (p.pid in self._sent and self._sent[p.pid].stopped))
+        stops = {p.pid: dataclasses.replace(p, stopped=False) for p in stopped if not self._scanner.stops_part(self._host_pids[p.pid])}
+        before, self._delayed = self._delayed, {}
+        for is_stop, processes in ((False, exits), (True, stops)):
+            keys = {(pid, is_stop) for pid in processes.keys() - urgent - {self._facts.pid}}
+            self._delayed |= {key: before[key] for key in keys & before.keys() if not before[key].done()}
+            if (new := keys - before.keys()) and self._order is not None and (barrier := self._order.child_barrier(is_stop=is_stop)):
+                barrier.add_done_callback(lambda _: self._due.set())
+                self._delayed |= dict.fromkeys(new, barrier)
+        return {pid: (stops if is_stop else exits)[pid] for pid, is_stop in self._delayed}
 
     def _watch_exits(self, pids: set[int]) -> None:
         for pid in self._pidfds.keys() - pids:

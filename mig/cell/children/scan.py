@@ -61,6 +61,10 @@ class Scanner:
         again = [self._known[pid][1].pid for pid, count in self._switches.items() if before.get(pid, count) != count]
         return Scan({pid: process for pid, (_, process) in self._known.items()}, has_young, again)
 
+    def stops_part(self, pid: int) -> bool:
+        """Return whether the host PID ``pid`` was a stopped reverse deputy or group monitor in the last scan."""
+        return pid in self._switches
+
 
 def _is_stopped(stat: procfs.Stat) -> bool:
     """A SIGSTOP that is still pending counts, or home would continue the deputy that has just forwarded it."""

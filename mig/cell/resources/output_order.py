@@ -122,15 +122,27 @@ class OutputOrder:
 
         A stalled reader ends the wait with a warning, after :data:`STALLED_S` if ``is_strict``, and else after :data:`BRIEF_S`.
         """
-        if self._unread.closed or not self._pipes:
-            return None
-        self._note_writes()
-        if not (segments := self._undelivered()):
+        if not (segments := self._written()):
             return None
         barrier = self._tasks.spawn(self._pass(segments, STALLED_S if is_strict else BRIEF_S))
         self._barriers.add(barrier)
         barrier.add_done_callback(self._barriers.discard)
         return barrier
+
+    def child_barrier(self, *, is_stop: bool) -> asyncio.Future[None] | None:
+        """Like :meth:`barrier`, for the report of a child's stop or exit. No move waits for it.
+
+        Children exit, and are stopped with their job, while ordinary readers stall. So giving up then causes no warning.
+        """
+        if not (segments := self._written()):
+            return None
+        return self._tasks.spawn(self._pass(segments, BRIEF_S, lambda: not is_stop or self._must_hurry()))
+
+    def _written(self) -> dict[_Pipe, int]:
+        if self._unread.closed or not self._pipes:
+            return {}
+        self._note_writes()
+        return self._undelivered()
 
     async def idle(self) -> None:
         """Wait until nothing is held at a :meth:`barrier`, not even the last data of a connection that the guest has closed."""
@@ -202,12 +214,13 @@ class OutputOrder:
             while pipe.delivered < segment:
                 now = time.monotonic()
                 is_stalled = now - max(pipe.arrived_at, pipe.output.progress_at) > limit_s * timeouts.factor()
-                if is_stalled and is_moot():
+                is_hurried = now - pipe.arrived_at > _HEARTBEAT_S and self._must_hurry()
+                if (is_stalled or is_hurried) and is_moot():
                     break
                 if is_stalled and not pipe.is_paged:
                     self._warn(f"its reader has read nothing for {limit_s:g} s")
                     break
-                if now - pipe.arrived_at > _HEARTBEAT_S and self._must_hurry():
+                if is_hurried:
                     self._warn("its reader was behind when it was moved, checkpointed or stopped")
                     break
                 with contextlib.suppress(TimeoutError):
