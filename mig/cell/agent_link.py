@@ -15,6 +15,7 @@ from mig.cell import wall_clock
 from mig.criu.opened_paths import opened, sockets
 from mig.kernel import clocks
 from mig.kernel.ready import readable
+from mig.messages.children import Processes
 from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused, RootExit, Stopped
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
@@ -30,7 +31,7 @@ M = TypeVar("M", bound=Message)
 
 _MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
 """Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
-_NEWS = (Exchange, Exit, RelativeSignal, RootExit, Stopped)
+_NEWS = (Exchange, Exit, Processes, RelativeSignal, RootExit, Stopped)
 """The messages by which a guest may tell others that it has closed a locked file."""
 
 
