@@ -4,6 +4,7 @@ bound.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import errno
 import socket
@@ -20,7 +21,7 @@ from mig.network.lease import Lease
 from mig.network.ports import Local, ReservedPorts
 from mig.network.rules import PROTOCOLS, Connection
 from mig.network.sender import Sender
-from mig.network.used_ports import Bound
+from mig.network.used_ports import Bound, PortUsage
 
 _CONFLICT_S = 2.0
 """Seconds for which another program must hold a port before the guest loses it, because other guests release closed ports late."""
@@ -148,6 +149,8 @@ class GuestPorts:
         self.adjust()
         for port in {port for _, port in self.kept.lock(self._locks)} - self._refused:
             self._refused.add(port)
+            if self.held >> port & 1 and not _is_bound(port):  # the cell's kernel may have chosen it, unaware of an old connection here
+                continue
             what = f"it has bound TCP port {port}, and so has a program at home or another guest"
             self._doubt(f"{what}: the two did not exclude each other; run it at home (mosrun -h)")
         if keep:
@@ -177,6 +180,12 @@ class GuestPorts:
         self._groups.have(())
         if self._lease is not None:
             self._lease.close()
+
+
+def _is_bound(port: int) -> bool:
+    """Return whether a TCP socket listens at ``port``, or (since Linux 6.8) is only bound to it."""
+    with contextlib.closing(PortUsage()) as census:
+        return any(place[2] == port for place in (*census.bound("tcp"), *census.only_bound()))
 
 
 def _is_ours(address: str) -> bool:

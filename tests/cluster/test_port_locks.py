@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mig.network.home_names import MOST_PORTS
+from mig.network.home_names import MOST, MOST_PORTS
 from tests.support.lab.helpers import Servant, servant
 
 pytestmark = pytest.mark.thorough
@@ -114,3 +114,45 @@ def test_a_brief_listener_that_both_had_is_reported(lab: Any) -> None:
         guest.do("held = [socket.create_server(('127.0.0.1', port)) for port in (4718, 4719)]")
         lab.wait_for(lambda: any("tcp 4719" in r["ports"] for r in lab.guests("n1") if r["pid"] == guest.pid), "home has tried both")
         assert guest.end() == 0 and "its TCP port 4718" in guest.last_words()
+
+
+@pytest.mark.parametrize(
+    "bind",
+    [
+        "lock(port := 4720); copy = held[port].dup(); held[port].close()",
+        "port = 4721\nif not os.fork(): lock(port); os.fork() or signal.pause(); os._exit(0)",
+        "lock(0); port = held.pop(0).getsockname()[1]; lock(port)",
+    ],
+    ids=["dup", "daemon", "leased"],
+)
+def test_a_lock_is_found_in_any_descriptor_and_at_any_port(lab: Any, bind: str) -> None:
+    with servant(lab) as guest, servant(lab) as at_home:
+        guest.move("n2")
+        for s in (guest, at_home):
+            s.do(LOCK)
+        guest.do(bind)
+        wait_until_taken(lab, at_home, guest.ask("port"))
+
+
+def test_a_port_of_the_kernels_choice_can_still_listen_connect_and_move(lab: Any) -> None:
+    with servant(lab) as guest, servant(lab) as at_home:
+        guest.move("n2")
+        for s in (guest, at_home):
+            s.do(LOCK)
+        guest.do("server, client, idle = [lock(0) and held[0] for _ in range(3)]")
+        for port in guest.ask("[s.getsockname()[1] for s in (server, client, idle)]"):
+            wait_until_taken(lab, at_home, port)
+        guest.do("server.listen(); client.connect(server.getsockname()); accepted = server.accept()[0]")
+        for to in ("n3", "home", "n2"):
+            guest.move(to)
+            assert guest.ask("client.send(b'a') and accepted.recv(1)") == b"a"
+        assert guest.end() == 0 and guest.last_words() == ""
+
+
+@pytest.mark.parametrize("bind", ["lock(5000 + n)", "held.setdefault(n, socket.socket(socket.AF_UNIX)).bind(f'\\0many-{n}')"])
+def test_more_locks_than_home_reserves_are_reported(lab: Any, bind: str) -> None:
+    with servant(lab) as guest:
+        guest.move("n2")
+        guest.do(f"{LOCK}for n in range({MOST + 1}): {bind}")
+        lab.wait_for(lambda: f"more than {MOST}" in str(lab.events("n1", pid=guest.pid)), "its user is told")
+        assert guest.end() == 0 and guest.last_words().count(f"more than {MOST}") == 1

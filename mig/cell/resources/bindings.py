@@ -29,6 +29,12 @@ _LOCAL_NS = 60_000
 """A bind that takes longer has created a socket file at home."""
 _SETTLED_NS = 20_000_000
 """The age at which a socket is inspected. That keeps it open for a moment, which would disturb a program that only probes for a port."""
+_SWEEP_NS, _SWEEP_NS_EACH = 200_000_000, 5_000_000
+"""The pause after an inspection of all sockets: at least, and for each descriptor. That keeps it below 1% of a CPU."""
+_TOO_MANY = (
+    f"it has bound more than {MOST} abstract socket names, or TCP ports without listening, and the rest excluded no program at home; "
+    "if they are locks, run it at home (mosrun -h)"
+)
 _MISSED = (
     "it has bound a unix socket name for too short a time to reserve it at home, so it excluded no program there; "
     "if it is a lock, run it at home (mosrun -h)"
@@ -88,21 +94,28 @@ class Bindings:
         """The inodes of the sockets that had an abstract name after the last bind."""
         self._early = 0
         """How many of those may have been bound after the calls were read."""
-        self._is_first, self._has_sockets, self._has_warned = True, has_sockets, False
+        self._is_first, self._has_sockets = True, has_sockets
+        self._warned: set[str] = set()
+        self._must_sweep, self._sweep_ns = has_sockets, 0
         self._young: list[Sample] = []
         self._ports: dict[str, tuple[int, int, list[tuple[str, int]]]] = {}
         """A process and descriptor, and the endpoints, of each socket that holds a port, by its link in /proc."""
 
-    @property
-    def ports(self) -> list[tuple[str, int]]:
-        """The endpoints of the TCP sockets that were found bound exclusively, but neither listening nor connected."""
-        return sorted(place for _, _, places in self._ports.values() for place in places)[:MOST]
+    def ports(self, leased: int) -> list[tuple[str, int]]:
+        """Return the endpoints of the TCP sockets that were found bound exclusively, but neither listening nor connected.
+
+        Those in the port set ``leased`` may be the kernel's choice for a client, so they are the first to be left out, without a warning.
+        """
+        found = sorted((leased >> place[1] & 1, place) for _, _, places in self._ports.values() for place in places)
+        if len(found) > MOST and not found[MOST][0]:
+            self._warn(_TOO_MANY)
+        return [place for _, place in found[:MOST]]
 
     async def wait(self, timeout: float, is_needed: Callable[[], bool]) -> None:
         """Wait until there may be something new. The ``timeout`` in seconds applies only with locks to follow, or if ``is_needed``."""
         if self._calls is None:
             await asyncio.sleep(timeout)
-        elif not (self._young or self.names or self._ports or is_needed()):
+        elif not (self._young or self._must_sweep or self.names or self._ports or is_needed()):
             await self._calls.wait(None, is_needed)
         else:
             await self._calls.wait(min(timeout, _SETTLED_NS / 1e9) if self._young else timeout)
@@ -112,7 +125,10 @@ class Bindings:
         calls = list(self._calls.take()) if self._calls is not None else []
         may_be_unix = [(size, ns) for entry, ns in calls if (size := entry.values[1]) <= _MOST_UNIX_SIZE]
         if may_be_unix or self.names or self._is_first or self._calls is None:
-            self.names, named = self._placeholders.guests_names()
+            names, named = self._placeholders.guests_names()
+            self.names = names[:MOST]
+            if len(names) > MOST:
+                self._warn(_TOO_MANY)
             if may_be_unix:
                 are_unix = self._calls is not None and not self._has_sockets and self._calls.are_all_unix()
                 ignored = (_AUTOBIND_SIZE,) if are_unix else (_AUTOBIND_SIZE, *_INET_SIZES, *_OTHER_SIZES)
@@ -121,9 +137,12 @@ class Bindings:
         self._young += [entry._replace(time_ns=now) for entry, _ in calls if entry.values[1] >= min(_INET_SIZES)]
         due = {(entry.pid, entry.values[0]) for entry in self._young if entry.time_ns <= now - _SETTLED_NS}
         self._young = [entry for entry in self._young if entry.time_ns > now - _SETTLED_NS]
+        self._must_sweep |= bool(due)  # the socket may be in another descriptor or process by now, or its call's record overwritten
+        if self._must_sweep and now >= self._sweep_ns:
+            targets = procfs.targets(self._pids())
+            due |= {(pid, fd) for pid, its in targets.items() for fd, to in its.items() if to.startswith("socket:")}
+            self._must_sweep, self._sweep_ns = False, now + max(_SWEEP_NS, _SWEEP_NS_EACH * sum(map(len, targets.values())))
         due -= {(entry.pid, entry.values[0]) for entry in self._young}
-        if self._is_first and self._has_sockets:
-            due |= {(pid, fd) for pid, its in procfs.targets(self._pids()).items() for fd, to in its.items() if to.startswith("socket:")}
         self._is_first = False
         self._forget_closed()
         for pid, fd in due:
@@ -132,10 +151,14 @@ class Bindings:
     def _check_missed(self, binds: int, named: set[int]) -> None:
         """Warn if more names were bound than have appeared or gone. One that has gone was still reserved, and may have been bound again."""
         changes, self._named = len(named ^ self._named), named
-        if binds > changes + self._early and not self._has_warned:
-            self._has_warned = True
-            self.warnings.append(_MISSED)
+        if binds > changes + self._early:
+            self._warn(_MISSED)
         self._early = max(0, min(changes, changes + self._early - binds))
+
+    def _warn(self, warning: str) -> None:
+        if warning not in self._warned:
+            self._warned.add(warning)
+            self.warnings.append(warning)
 
     def _inspect(self, pid: int, fd: int) -> None:
         try:

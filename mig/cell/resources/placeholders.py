@@ -74,7 +74,7 @@ class Placeholders:
         held, named = abstract(self._pid) if self._pid else ([], {})
         homes = {n.name for n in self.names}
         found = {(name, kind) for name, kind, _, _ in held} - {(n.name, n.kind) for n in self.names}
-        return sorted(found)[:MOST], {inode for inode, name in named.items() if name not in homes or any(name == n for n, _ in found)}
+        return sorted(found), {inode for inode, name in named.items() if name not in homes or any(name == n for n, _ in found)}
 
     def close(self) -> None:
         """Close all placeholders. Idempotent."""

@@ -118,7 +118,7 @@ class CellPorts:
         datagrams = self._census.bound("udp", connected=True) if udp else set()
         bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
         joined = groups.joined(self._pid) if udp else []
-        locks = [place for place in self._bindings.ports if not self._pool >> place[1] & 1]
+        locks = self._bindings.ports(self._pool)
         self._dirty, self._groups, self._locks = self._dirty or (joined, locks) != (self._groups, self._locks), joined, locks
         connecting = bool(self._samples) and time.monotonic() < self._samples[-1] + _RECOUNT_S
         stale = counts != self._counted or self._lingering or self._wanted > wanted(max(counts), connecting=connecting)
