@@ -98,7 +98,7 @@ class Recorder:
         self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
         wakes: bool = False, forks: bool = False,
     ) -> None:  # fmt: skip
-        self._ring_bytes = pages * mmap.PAGESIZE
+        self.pages, self._ring_bytes = pages, pages * mmap.PAGESIZE
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
         self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
         flags = _USE_CLOCKID | _WRITE_BACKWARD | _TASK * forks

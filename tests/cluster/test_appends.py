@@ -151,3 +151,12 @@ def test_the_check_resumes_after_a_right_offset(guest: Servant, home: Servant, f
     home.do("os.write(log, b'bbb')")
     guest.do("f.write(b'c'); f.tell()")
     assert guest.end() == 0 and f"asked for its position in {LOG}" in guest.last_words()
+
+
+@pytest.mark.thorough
+def test_a_query_by_one_of_many_threads_is_reported(guest: Servant, home: Servant) -> None:
+    guest.do("f = open(LOG, 'ab', 0); f.write(b'a'); go = threading.Event()")
+    guest.do("for _ in range(100): threading.Thread(target=lambda: go.wait() and f.tell()).start()")
+    home.do("os.write(log, b'bbb')")
+    guest.do("f.write(b'c'); go.set()")
+    assert guest.end() == 0 and f"asked for its position in {LOG}" in guest.last_words()

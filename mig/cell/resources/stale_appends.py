@@ -19,8 +19,8 @@ from mig.kernel.tracepoints import Counter, Recorder, Sample
 
 MAX_BUFFERS = 128
 """The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
-_MAX_THREADS = 16
-"""Of a process with more threads, only those that append are watched."""
+_FEW_THREADS, _MAX_THREADS = 16, 256
+"""Beyond a few threads, those that do not append get small recorders, and none for writes. Beyond the maximum they get none at all."""
 _MAX_IDLE = 16
 """Number of watches that are kept while their descriptor is not stale."""
 _MAX_NAMED = 10
@@ -29,8 +29,8 @@ _LSEEK, _WRITE, _WRITEV, _CLOSE, _DUP2 = (f"syscalls/sys_enter_{call}" for call 
 _EXEC = "sched/sched_process_exec"
 _FIELDS = {_LSEEK: ["whence"], _WRITEV: ["vlen"]}
 _INTERVAL_NS = int(REPORT_INTERVAL_S * 1e9)
-_PAGES, _MAX_CALLS = 32, 1500
-"""The size of each recorder, and a number of calls that it is sure to hold."""
+_PAGES, _FEW_PAGES, _CALLS_PER_PAGE = 32, 2, 47
+"""The sizes of a recorder, and a number of calls that each page is sure to hold."""
 
 
 class _Watch:
@@ -51,16 +51,21 @@ class _Watch:
         """Whether no call can cause a warning before home's next report."""
         return not self._is_stale and self._read_ns >= self._unreported_until_ns
 
-    def report(self, path: str, threads: list[int]) -> None:
+    def report(self, path: str, appender: int, threads: list[int]) -> None:
         """Note home's report of an append to ``path`` that has yet to return. Call :meth:`take` first. Raises ``OSError``."""
         self._path, self._is_stale, now = path, True, self._now_ns()
         self._full_ns = max(self._full_ns, now) + _INTERVAL_NS
         if self._full_ns - now > (REPORT_BURST - 1) * _INTERVAL_NS:
             self._unreported_until_ns = now + _INTERVAL_NS
         events = [event for event in self._conditions if event != _WRITE or self._unreported_until_ns]
-        for tid, event in {(tid, event) for tid in threads for event in events} - self._recorders.keys():
-            pages = 1 if event == _EXEC else _PAGES
-            self._recorders[tid, event] = Recorder(event, self._conditions[event], _FIELDS.get(event, ()), thread=tid, pages=pages)
+        for tid in {appender, *threads[:_MAX_THREADS]}:
+            is_full = tid == appender or len(threads) <= _FEW_THREADS
+            for event in events if is_full else (_LSEEK, _CLOSE, _DUP2):
+                pages = 1 if event == _EXEC else _PAGES if is_full else _FEW_PAGES
+                if (old := self._recorders.get((tid, event))) is None or old.pages < pages:
+                    self._recorders[tid, event] = Recorder(event, self._conditions[event], _FIELDS.get(event, ()), thread=tid, pages=pages)
+                    if old is not None:
+                        old.close()
 
     def take(self) -> set[str]:
         """Return the warnings for the calls since the last time."""
@@ -85,7 +90,7 @@ class _Watch:
             if not is_idle and (event != _WRITE or since < self._unreported_until_ns):
                 new = [call for call in recorder.read(since) if tid in exited or call.time_ns < self._read_ns]
                 calls += [(call, event) for call in new]
-                if len(new) > _MAX_CALLS and event not in (_WRITE, _WRITEV):  # a seek or close may have been overwritten
+                if len(new) > recorder.pages * _CALLS_PER_PAGE and event not in (_WRITE, _WRITEV):  # a seek or close may be overwritten
                     complete_ns, self._is_stale = max(complete_ns, new[-1].time_ns), False
             if tid in exited:
                 self._recorders.pop((tid, event)).close()
@@ -122,7 +127,7 @@ class StaleAppends:
             watch = self._watches.setdefault((pid, fd), _Watch(fd))
             self._due |= watch.take()
             try:
-                watch.report(d.target, threads if len(threads) <= _MAX_THREADS else [tid])
+                watch.report(d.target, tid, threads)
             except OSError as e:
                 self._on_failure(e)
 
