@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
-from mig.cell.resources.local_calls import NOT_CRIU
+from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
 from mig.model import ProcessFacts
@@ -38,9 +38,9 @@ class _Lookups:
     Entering /proc counts as one. Checking the relative paths instead would double the events, each of which slows every context switch.
     """
 
-    def __init__(self, cgroup: Path, own: list[PidRange], *, has_entered: bool) -> None:
+    def __init__(self, cgroup: Path, own: list[PidRange], on_failure: OnFailure, *, has_entered: bool) -> None:
         self._cgroup, self._own, self._is_seen = str(cgroup), own, has_entered
-        self._has_root_link = False
+        self._on_failure, self._has_root_link = on_failure, False
         self._counters = self._open()
 
     def _open(self) -> list[Counter]:
@@ -70,8 +70,11 @@ class _Lookups:
 
     def _reopen(self) -> None:
         if self._counters:
-            with contextlib.suppress(OSError):  # the old filter stays, and may warn in vain
+            try:
                 counters, is_seen = self._open(), self.read()
+            except OSError as e:  # the old filter stays, and may miss a lookup
+                self._on_failure(e)
+            else:
                 self.close()
                 self._counters, self._is_seen = counters, is_seen
 
@@ -106,7 +109,7 @@ class CallWarnings:
         """
         warning = f"it has searched the processes on {self._node}, where it sees only its own; {_UNMOVED}"
         if own:
-            self._add(partial(_Lookups, cgroup, own, has_entered=is_in_proc), warning)
+            self._add(partial(_Lookups, cgroup, own, self.note_failure, has_entered=is_in_proc), warning)
         else:
             self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)

@@ -59,8 +59,8 @@ async def wait_for_hit(
 
 
 def record_seeks(cgroup: Path, fds: Collection[int], on_failure: OnFailure) -> Recorder | None:
-    """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of the descriptor numbers ``fds``."""
-    condition = f"{_ASKS_OR_SETS} && {_any_of(sorted(fds)[:_MAX_DESCRIPTORS])}"
+    """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of at least the descriptors ``fds``."""
+    condition = f"{_ASKS_OR_SETS} && {_any_of(fds) if len(fds) <= _MAX_DESCRIPTORS else f'fd >= {min(fds)} && fd <= {max(fds)}'}"
     return _record(on_failure, _LSEEK, condition, ["fd", "whence"], cgroup=str(cgroup))
 
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import wire
+from mig import losses, wire
 from mig.cell.guest import Guest
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.resources.placeholders import Name, Placeholders, let_reach, names_of
@@ -24,7 +24,7 @@ from mig.cell.resources.proxies import Proxies
 from mig.channels.sockets import CREDENTIALS
 from mig.inspect.sockets import UnixDiag
 from mig.kernel import libc, netlink, procfs
-from mig.messages.home import Answer, Offer, Reached
+from mig.messages.home import Answer, Notice, Offer, Reached
 from mig.messages.message import Message
 from mig.messages.migration import Taken
 from mig.model import External
@@ -65,7 +65,8 @@ class Services:
             if kind:
                 await self._bind(number, kind)
         except OSError as e:
-            log.warning("the guest cannot connect to unix socket %d of home: %s", number, e)
+            what = f"its host could not make a unix socket of home's reachable ({e}), so it may have taken that service for stopped"
+            await tell(Notice(kind="connection", text=f"{what}; {losses.RUN_AGAIN}", prints=True))
             kind = -1
         await tell(Answer(id=order.id, on=kind >= 0))
 
@@ -170,6 +171,8 @@ class Services:
             log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, service, e or type(e).__name__)
             if connection is not None:
                 connection.close()
+            else:  # home reports only the connections that it has heard of
+                self._guest.warnings.append(f"its connection to a unix socket did not reach home ({e!r}), so what it has sent is lost")
             end.close()
             return None
         self._proxies.adopt(External(made, "socket", key, "rw", type=int(end.type)), end, connection, self._guest)

@@ -1,0 +1,72 @@
+"""A keeper's service proxy or check that fails, or is out of room, does not do so silently."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import resource
+import socket
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from mig.cell.resources.call_warnings import CallWarnings
+from mig.cell.resources.local_calls import record_seeks
+from mig.cell.resources.proxies import Proxies
+from mig.cell.resources.services import Services
+from mig.kernel import hierarchies
+from mig.messages.home import Answer, Offer
+from mig.pids.ranges import PidRange
+
+
+def own_cgroup() -> Path:
+    return hierarchies.find(hierarchies.of(os.getpid())).path
+
+
+def test_a_service_that_cannot_be_offered_or_reached(tmp_path: Path) -> None:
+    told: list[Any] = []
+    guest: Any = SimpleNamespace(pid=os.getpid(), warnings=[])
+
+    async def tell(m: Any) -> None:
+        told.append(m)
+
+    async def connect(**_: Any) -> socket.socket:
+        raise TimeoutError
+
+    async def run() -> None:
+        services, loop = Services(str(tmp_path), connect, Proxies([], "remote"), guest), asyncio.get_running_loop()
+        await services.offer(Offer(id=1, number=1, kind=socket.SOCK_STREAM), tell)
+        (tmp_path / ".cell").mkdir()
+        await services.offer(Offer(id=2, number=1, kind=socket.SOCK_STREAM), tell)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as s:
+            s.connect(str(tmp_path / ".cell/1"))
+            assert await loop.sock_recv(s, 1) == b""
+        services.close()
+
+    asyncio.run(run())
+    assert told[1:] == [Answer(id=1, on=False), Answer(id=2, on=True)] and told[0].prints
+    assert ["what it has sent is lost" in warning for warning in guest.warnings] == [True]
+
+
+def test_a_filter_for_lookups_that_cannot_be_replaced(tmp_path: Path) -> None:
+    calls, limits = CallWarnings("n2"), resource.getrlimit(resource.RLIMIT_NOFILE)
+    calls.watch_processes(own_cgroup(), str(tmp_path), [PidRange(1, 99)])
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        calls.remove_own([50])
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    warnings = calls.take()
+    calls.close()
+    assert any("Too many open files" in warning for warning in warnings)
+
+
+def test_more_descriptors_than_a_filter_can_name() -> None:
+    calls = record_seeks(own_cgroup(), range(600, 900), print)
+    with open(__file__) as f:
+        os.lseek(fd := fcntl.fcntl(f, fcntl.F_DUPFD, 800), 0, os.SEEK_CUR)
+    seen = [call.values for call in calls.read()]
+    os.close(fd)
+    calls.close()
+    assert (fd, os.SEEK_CUR) in seen
