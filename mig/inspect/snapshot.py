@@ -29,7 +29,7 @@ class Socket:
     peer: int = 0
     protocol: int = 0  # as in socket(2)
     device: str = ""  # IP: the network interface that it is bound to
-    extra: str = ""  # TCP, UDP: kernel state that no move carries
+    extra: str = ""  # kernel state that no move carries
     stalled: bool = False  # TCP: it listens, and its program does not accept a connection that waits
     alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
 

@@ -20,6 +20,7 @@ ANY = 0xFFFFFFFF
 TCP_LISTEN = 10
 """The state of a listening socket of any family."""
 SO_PROTOCOL, SO_PROTOCOL_FAMILY = 38, 39  # the second: SO_DOMAIN
+SO_PEEK_OFF = 42
 
 
 class UnixDiag:
@@ -129,9 +130,10 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
         mine, theirs = names
         if family == socket.AF_UNIX:
             state, peer = diag.ask(ino)
+            extra = "a peek offset (SO_PEEK_OFF)" if s.getsockopt(socket.SOL_SOCKET, SO_PEEK_OFF) >= 0 else ""
             if theirs and mine.startswith("@") and kind != socket.SOCK_DGRAM:
-                return Socket(family, kind, ino, theirs, peer=peer, alias=mine)
-            return Socket(family, kind, ino, mine or theirs, state == TCP_LISTEN, bool(mine), peer)
+                return Socket(family, kind, ino, theirs, peer=peer, alias=mine, extra=extra)
+            return Socket(family, kind, ino, mine or theirs, state == TCP_LISTEN, bool(mine), peer, extra=extra)
         try:
             listening = bool(s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
         except OSError:

@@ -17,8 +17,8 @@ Option = tuple[int, int, bytes]
 """A socket option's level, name and value."""
 
 FORGOTTEN: Table = {
-    # priority, three kinds of timestamps, drop counter, busy polling, pacing rate, zerocopy, rehashing on retransmission
-    socket.SOL_SOCKET: (12, 29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74),
+    # priority, three kinds of timestamps, drop counter, busy polling, pacing rate, zerocopy, rehashing on retransmission, peek offset
+    socket.SOL_SOCKET: (12, 29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74, 42),
     # SYN retries, linger, deferred accept, window clamp, thin streams, congestion control, user timeout, fast open, unsent limit
     socket.IPPROTO_TCP: (7, 8, 9, 10, 13, 16, 18, 23, 25, 27, 30, 36, 37),
     # TOS and TTL (of an IPv6 socket), per-packet ancillary data, error queue, path MTU discovery, multicast, port range
@@ -38,6 +38,7 @@ _CRIU: Table = {
     socket.IPPROTO_IPV6: (26, 78),
 }
 ALL: Table = {level: names + _CRIU.get(level, ()) for level, names in FORGOTTEN.items()}
+CHANGED_BY_READS: Table = {socket.SOL_SOCKET: (42,)}
 V6ONLY = socket.IPPROTO_IPV6, socket.IPV6_V6ONLY
 MOST_PRIORITY = 6
 """The highest SO_PRIORITY that an unprivileged process may set."""

@@ -58,6 +58,7 @@ def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
     for s, r in rests:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
+            options.put(s.sock, r.options, options.CHANGED_BY_READS)
         except OSError as e:  # the rollback has to continue
             what = f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})"
             losses.report(f"{what}, and runs on without them")

@@ -26,7 +26,8 @@ KINDS = {
         "{who} has {what} open as {fd}, with {other}",
         "close it, turn that feature off in the program, or run it at home",
         "The kernel does not hand out this state: kernel TLS and other upper layer protocols, TCP-MD5 and TCP-AO keys, multicast "
-        "memberships, eBPF filters, corked or encapsulating UDP. Without it the socket would send plaintext or lose data.",
+        "memberships, eBPF filters, corked or encapsulating UDP. Without it the socket would send plaintext or lose data. "
+        "CRIU does not save the peek offset of a unix socket.",
     ),
     "unaccepted": Kind(
         "{who} does not accept a connection that waits at {what}, {fd}",
@@ -80,6 +81,8 @@ def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield from _inet(scene, m, f, s)
     elif s.family != socket.AF_UNIX:
         yield Obstacle("socket", m, f"{_family(s.family)} socket", fd=f.fd)
+    elif s.extra:
+        yield Obstacle("socket-state", m, "a unix socket", s.extra, f.fd)
     elif s.bound and s.where.startswith("@"):
         yield Obstacle("abstract-socket", m, s.where, fd=f.fd)
     elif s.alias and not is_carried(scene, f):
