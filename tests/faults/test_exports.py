@@ -280,3 +280,11 @@ def test_a_resumed_job_has_the_cpus_and_limits_of_its_new_allocation(start: Call
     script = "for p in $(pgrep -f '[t]ally.py'); do grep -h -e Cpus_allowed_list -e 'open files' /proc/$p/status /proc/$p/limits; done"
     rows = [line.split() for line in job.run("n2", script, 0, check=True).stdout.splitlines()]
     assert {row[-1] for row in rows if "Max" not in row} == {str(last)} and {row[-2] for row in rows if "Max" in row} == {"200"}
+
+
+@pytest.mark.thorough
+def test_a_job_with_locks_is_warned_after_an_import(start: Callable[..., Job]) -> None:
+    job = start(f"exec 9> lock; flock 9; exec {TALLY} 16 >out")
+    job.export()
+    job.finish("n2")
+    assert sum("file locks were free" in e["reason"] for e in job.lab.events("n2", outcome="warning")) == 1

@@ -32,8 +32,8 @@ def test_only_a_job_with_locks_is_warned(own_lab: Callable[..., LabUnderTest], h
     assert sum("file locks were free" in e["reason"] for e in lab.events(HOME, outcome="warning")) == (LOCK in (before, after))
 
 
-def warnings(lab: LabUnderTest) -> int:
-    return sum("file locks were free" in e["reason"] for e in lab.events(HOME, outcome="warning"))
+def warnings(lab: LabUnderTest, node: str = HOME) -> int:
+    return sum("file locks were free" in e["reason"] for e in lab.events(node, outcome="warning"))
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
@@ -71,3 +71,14 @@ def test_a_job_with_locks_is_warned_after_a_reboot(own_lab: Callable[..., LabUnd
     job.go("a")
     assert job.result() == "ok\n"
     assert warnings(lab) == 1
+
+
+def test_a_job_with_locks_is_warned_after_a_takeover(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=3)
+    job = Script(lab, "locks", f"{LOCK}; step a", "-N", "n2", "--guard", "n3", setup=": > lock")
+    job.at("a")
+    last = f"/{job.save()}"
+    lab.wait_for(lambda: any(c["checkpoint"].endswith(last) for c in lab.ask("n3", "checkpoints")["checkpoints"]), "its guard has that")
+    lab.kill(HOME)
+    lab.wait_for(lambda: lab.events("n3", kind="move", outcome="arrived", was="stored"), "it runs again")
+    assert warnings(lab, "n3") == 1

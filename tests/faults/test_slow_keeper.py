@@ -86,3 +86,19 @@ def test_a_connection_while_the_keeper_is_stalled(lab: LabUnderTest) -> None:
         finally:
             lab.signal("n2", row["helper"], signal.SIGCONT)
         assert guest.answer() == 0
+
+
+def test_a_request_that_goes_on_without_the_keeper_causes_a_warning(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as guest, servant(lab) as other, ThreadPoolExecutor(1) as background:
+        d = prepare(lab, guest, other, _LISTEN, _CONNECT)
+        faults.set("n2", "after_go", "hang")
+        move = background.submit(guest.move, "n2")
+        try:
+            faults.wait("n2", "after_go")
+            begin(lab, d)
+            lab.wait_for(lambda: lab.events(HOME, kind="error", pid=guest.pid), "home gives up")
+        finally:
+            faults.clear("n2", "after_go")
+        move.result()
+        guest.answer()
+        assert guest.end() == 0 and "n2 did not answer after its arrival" in guest.last_words()
