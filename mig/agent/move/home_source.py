@@ -207,7 +207,7 @@ class HomeSource(SourceBase):
     def _is_as_inspected(self, targets: procfs.Targets) -> bool:
         """Return whether the process, which has ``targets`` open, is frozen since the agent inspected it, or still looks the same."""
         at, before = self.home.inspection or (0.0, None)
-        return self.held is not None or (not self.home.by_hand and before == targets and time.monotonic() - at < _RECENT_S)
+        return self.held is not None or (before == targets and time.monotonic() - at < _RECENT_S)
 
     async def _capture(self) -> None:
         self.captured = True
