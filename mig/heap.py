@@ -8,10 +8,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import os
 import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
+
+from mig.kernel import procfs
 
 _ATTRIBUTE = re.compile(rb"\.([A-Za-z_]\w*)")
 _PYMALLOC_SIZES = range(16, 513, 16)
@@ -20,6 +23,7 @@ _CONTIGUOUS = 8 << 10
 """Bytes of adjacent blocks which show that an allocator has no scattered ones left."""
 _MOST = 2 << 20
 """The most bytes that are spent on one block size, in case an allocator never returns adjacent blocks."""
+_MADV_COLLAPSE, _HUGE_PAGE = 25, 2 << 20
 
 _names: list[str] = []
 """Keeps the interned names alive."""
@@ -45,6 +49,18 @@ def prepare_for_forks() -> None:
     gc.freeze()  # a collection writes to every object that it examines
     sys._clear_type_cache()  # replacing an entry would release a name that the child does not use
     _fill_holes()
+    _use_huge_pages()
+
+
+def _use_huge_pages() -> None:
+    """Move the heap into huge pages, which fork and exit handle as a whole. A write still copies only 4 KiB.
+
+    The heap stays as it is before Linux 6.1, and wherever the kernel finds no huge page.
+    """
+    madvise = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int)(("madvise", ctypes.CDLL(None)))
+    for m in procfs.maps(os.getpid()):
+        if m.path in ("", "[heap]") and m.perms == "rw-p" and m.size >= _HUGE_PAGE:
+            madvise(m.start, m.size, _MADV_COLLAPSE)
 
 
 def _fill_holes() -> None:
