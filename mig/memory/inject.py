@@ -27,7 +27,7 @@ from mig.kernel.ptrace import PTRACE_O_EXITKILL, Tracee, TraceeDied
 from mig.memory import injection_notes
 from mig.memory.ranges import PageMap, join
 from mig.memory.source.dirty_pages import FLAGS, enable, register
-from mig.messages.injector import Process, Track, Tracked
+from mig.messages.injector import Track, Tracked
 
 TRIES = 5
 BETWEEN = 0.2
@@ -36,43 +36,50 @@ AGAIN = 75
 Ranges = list[tuple[int, int]]
 
 
-class InjectError(OSError):
-    """The injector failed; the processes continue unchanged."""
-
-
 def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
     """Start dirty page tracking. Return, by PID, an enabled userfaultfd and its registered ranges, or the reason for failure.
 
-    ``wanted`` gives the ranges to track by PID; each mapping that overlaps one is registered as a whole. Blocks for some milliseconds,
-    or 0.1 s if the injector must be executed rather than forked. Raises :class:`InjectError`.
+    ``wanted`` gives the ranges to track by PID; each mapping that overlaps one is registered as a whole. Blocks for some milliseconds
+    per process, or 0.1 s if the injector must be executed rather than forked.
     """
+    return {pid: _track_one(Track(pid=pid, ranges=ranges)) for pid, ranges in wanted.items()}
+
+
+def _track_one(request: Track) -> tuple[int, Ranges] | str:
+    """Each attempt has its own injector, because only the tracer's exit releases a thread that has not stopped."""
+    for attempt in range(TRIES):
+        if attempt:
+            time.sleep(BETWEEN)
+        try:
+            if (result := _run_injector(request)) is not None:
+                return result
+        except (OSError, TypeError, ValueError) as e:
+            return f"the injector failed: {e}"
+    return "one of its threads does not stop"
+
+
+def _run_injector(request: Track) -> tuple[int, Ranges] | str | None:
+    """Return one injector's result, or None if a thread did not stop in time."""
     ours, theirs = socket.socketpair()
-    out: dict[int, tuple[int, Ranges] | str] = {}
     with ours:
         with theirs:
             # The injector must outlive us, so it gets its own process group and no PDEATHSIG.
             p = spawn.start("mig.memory.inject", str(theirs.fileno()), fds=[theirs.fileno()], own_group=True)
         try:
             ours.settimeout(timeouts.TRACKED())
-            processes = [vars(Process(pid=pid, ranges=ranges)) for pid, ranges in wanted.items()]
-            wire.send(ours, **Track(processes=processes).to_map())
-            for pid in wanted:
-                answer = Tracked.from_map(wire.recv(ours))
-                if answer.ranges is None:
-                    out[pid] = answer.error or "the injector gave no reason"
-                    continue
-                _, fds, _, _ = socket.recv_fds(ours, 1, 1)
-                os.set_inheritable(fds[0], False)
-                out[pid] = fds[0], [(a, b) for a, b in answer.ranges]
-        except (OSError, EOFError, LookupError, TypeError, ValueError) as e:
-            for got in out.values():
-                if not isinstance(got, str):
-                    os.close(got[0])
-            raise InjectError(errno.EIO, f"the injector failed: {e}") from e
+            wire.send(ours, **request.to_map())
+            answer = Tracked.from_map(wire.recv(ours))
+            if answer.ranges is None:
+                return answer.error or "the injector gave no reason"
+            ranges = [(a, b) for a, b in answer.ranges]
+            _, (fd,), _, _ = socket.recv_fds(ours, 1, 1)
+            os.set_inheritable(fd, False)
+            return fd, ranges
+        except EOFError:
+            return None if p.wait() == AGAIN else f"an injector ended with status {p.returncode}"
         finally:
             ours.close()
             p.wait()  # it exits in bounded time; killing it could kill a process that it is tracing
-    return out
 
 
 @contextmanager
@@ -192,35 +199,15 @@ def _try(control: socket.socket, pid: int, ranges: Ranges) -> int:
     return 0
 
 
-def _answer(control: socket.socket, pid: int, ranges: Ranges) -> None:
-    """Inject into one process, with retries. Each attempt forks, because only the tracer's exit releases a thread that has not stopped."""
-    for left in reversed(range(TRIES)):
-        child = os.fork()
-        if not child:
-            code = 1
-            faults.enabled = os.environ.get("MIG_FAULTS") == "1"
-            try:
-                code = _try(control, pid, ranges)
-            finally:
-                os._exit(code)
-        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-        if code != AGAIN:
-            if code:
-                _reply(control, Tracked(error=f"an injector ended with status {code}"))
-            return
-        if left:
-            time.sleep(BETWEEN)
-    _reply(control, Tracked(error="one of its threads does not stop"))
-
-
 def main() -> None:
-    """Serve one request."""
+    """Serve one request. The exit status is :data:`AGAIN` if a thread did not stop in time."""
+    faults.enabled = os.environ.get("MIG_FAULTS") == "1"
     control = socket.socket(fileno=int(sys.argv[1]))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # it takes milliseconds, and must not end in the middle
     try:
-        for p in map(Process.from_map, Track.from_map(wire.recv(control)).processes):
-            _answer(control, p.pid, [(a, b) for a, b in p.ranges])
+        request = Track.from_map(wire.recv(control))
+        os._exit(_try(control, request.pid, [(a, b) for a, b in request.ranges]))  # at once: a thread may still be traced
     except (EOFError, ConnectionError):
         pass  # whoever asked has gone
 

@@ -35,11 +35,7 @@ class WriteTracker(PrecopyLoop[dirty_pages.DirtyPages]):
         if not dirty_pages.available():
             raise CannotTrack(errno.ENOSYS, "this kernel has no PAGEMAP_SCAN with asynchronous write protection (Linux 6.7)")
         wanted = {p.pid: p for p in processes if p.ranges and not self._direct(p.pid)}
-        try:
-            got = inject.track({p.pid: p.ranges for p in wanted.values()}) if wanted else {}
-        except OSError as e:
-            raise CannotTrack(e.errno, str(e.strerror)) from e
-        for pid, begun in got.items():
+        for pid, begun in inject.track({p.pid: p.ranges for p in wanted.values()}).items():
             if isinstance(begun, str):
                 self.why = f"process {pid}: {begun}"
                 continue

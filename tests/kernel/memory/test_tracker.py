@@ -346,6 +346,14 @@ def test_an_interrupted_sleep_goes_on(run: Callable[..., Run]) -> None:
     assert slept(g.line())
 
 
+def test_a_process_that_cannot_be_tracked_does_not_affect_the_next(run: Callable[..., Run]) -> None:
+    g, missing = run(sys.executable, "-c", NANOSLEEP, SLEEP), 1 << 23
+    assert g.line() == "up"
+    results = inject.track({missing: hidden(g.pid), g.pid: hidden(g.pid)})
+    assert "no process" in results[missing] and tracked(g.pid)
+    os.close(results[g.pid][0])
+
+
 VFORK = """
 #include <stdio.h>
 #include <sys/wait.h>
