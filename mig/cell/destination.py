@@ -146,9 +146,9 @@ class DestinationKeeper(KeeperBase):
             libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
         warm_up()
         self._work = workdir.make(self.mid, "destination", self.facts.rss)
+        self.memory.start(self.work / "img", cell_cgroup(self.mid))
         eventloop.run(self._connect_home())
         files = self._connect_files(parked) if self.mode == "remote" else None
-        self.memory.start(self.work / "img", cell_cgroup(self.mid))
         # Processes with different credentials share this kernel's dentry cache, and an older home leaves some permission checks to this
         # kernel.
         alike = self.facts.groups is not None and not self.facts.rights.caps
@@ -181,6 +181,7 @@ class DestinationKeeper(KeeperBase):
         if lent is not None and (self.facts.connected or lent.private_ports or lent.private_addresses):
             addresses = set(lent.private_addresses) - set(lent.addresses)
             self._internal = Internal(self.prepared.cell.init_pid, lent.private_ports, addresses)
+        self.memory.wait_for_pager()
 
     def _connect_files(self, parked: mount.FuseMount | None) -> mount.Connections | mount.FuseMount:
         if parked is not None:

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from mig.errors import MigError
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import file_text
 from tests.support.lab.memory import Block, arrived, events, move
@@ -195,3 +196,18 @@ def test_deaths_at_random_times(own_lab: Callable[..., Any], record_property: Ca
         if n % 10 == 9:
             print(n + 1, dict(itertools.islice(seen.most_common(), 40)), flush=True)
     record_property("deaths", f"{times}: {dict(seen)}")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("action", ["fail", "die"])
+def test_a_pager_does_not_outlive_a_cell_that_was_never_made(lab: Any, faults: Faults, action: str) -> None:
+    alone(lab)
+    block = Block(lab, f"no-cell-{action}")
+    faults.set("n2", "before_prepare", action)
+    with pytest.raises(MigError):
+        move(lab, block.pid, "n2", "post-copy")
+    faults.clear("n2", "before_prepare")
+    alone(lab)
+    assert move(lab, block.pid, "n2", "post-copy")["mode"] == "post-copy"
+    assert outcome(lab, block) == "goes on"
+    lab.signal("n1", block.pid, 9)

@@ -37,17 +37,23 @@ class LazyMemory:
         self._reported_complete = False
 
     def start(self, images: Path, cell: Path) -> None:
-        """Start the pager. Blocking. If that fails, ``no_pager`` is set and the source sends all memory in the images."""
+        """Start the pager. :meth:`wait_for_pager` must follow."""
         if not self.source:
             return
         able = features.probe()
         if not (able.lazy_pages and able.uffd):
             self.no_pager = "userfaultfd or CRIU's lazy restore is missing there"
             return
+        self._pager = PagerLink.start(self.source, images, cell)
+
+    def wait_for_pager(self) -> None:
+        """Block until the pager is ready. If it has failed, ``no_pager`` is set and the source sends all memory in the images."""
+        if self._pager is None:
+            return
         try:
-            self._pager = PagerLink.start(self.source, images, cell)
+            self._pager.wait_until_connected()
         except MigError as e:
-            self.no_pager = e.message
+            self._pager, self.no_pager = None, e.message
             log.warning("no pager: %s", e.message)
 
     async def lay_out(self, memory: Any, lost: Callable[[str], None]) -> bool:

@@ -60,27 +60,28 @@ class PagerLink:
 
     @classmethod
     def start(cls, source: MemorySource, images: Path, cell: Path) -> PagerLink:
-        """Start a pager, and block until it is connected to the page source.
-
-        Raises :class:`MigError` on failure; the move can then fall back to a full dump.
-        """
+        """Start a pager, which connects to the page source. :meth:`wait_until_connected` must follow."""
         first = pager.Begin(
             socket=str(images / SOCKET), cell=str(cell), keeper=os.getpid(),
             node=source.node, addr=source.addr, port=source.port, token=source.token, signs=source.signs,
         )  # fmt: skip
         link = cls(first)
-        try:
-            link._sock.settimeout(timeouts.PAGER())
+        link._sock.settimeout(timeouts.PAGER())
+        with contextlib.suppress(ConnectionError):  # it has died, which the wait reports
             wire.send(link._sock, **first.to_map())
-            link._connected(wire.recv(link._sock))
+        return link
+
+    def wait_until_connected(self) -> None:
+        """Block until the pager is connected. On failure, close it and raise :class:`MigError`; a full dump is still possible."""
+        try:
+            self._connected(wire.recv(self._sock))
         except (OSError, EOFError) as e:
-            link.close()
+            self.close()
             raise MigError(f"the pager did not start: {e}") from e
         except MigError:
-            link.close()
+            self.close()
             raise
-        link._sock.setblocking(False)
-        return link
+        self._sock.setblocking(False)
 
     def _spawn(self) -> None:
         self._sock, theirs = socket.socketpair()
