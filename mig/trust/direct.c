@@ -9,6 +9,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <openssl/err.h>
+#include <openssl/rand.h>
 #include <openssl/ssl.h>
 #include <openssl/x509.h>
 #include <poll.h>
@@ -97,7 +98,8 @@ void *direct_prepare(const char *path)
 		BIO_meth_set_write(queue_method, queue_write);
 		BIO_meth_set_ctrl(queue_method, queue_control);
 	}
-	if (!c || !queue_method) {
+	/* Reseed the generator inherited from the fork server. OpenSSL detects a fork only by the PID, which may have been reused. */
+	if (!c || !queue_method || !RAND_poll()) {
 		SSL_CTX_free(c);
 		return NULL;
 	}

@@ -31,6 +31,11 @@ def _context() -> int:
     return int(context)
 
 
+def warm_up() -> None:
+    """Load and initialize OpenSSL for the processes that this one forks, without reading the node's key. Raises ``OSError``."""
+    native.library().direct_prepare(os.fsencode(os.devnull))
+
+
 def prepare() -> None:
     """Create the TLS context now, which saves the first connection some milliseconds."""
     _context()

@@ -24,11 +24,12 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from mig import heap, process_names, progress, spawn, timeouts
+from mig import heap, native, process_names, progress, spawn, timeouts
 from mig.cpu import features
 from mig.criu import validate
 from mig.kernel import libc
@@ -241,6 +242,8 @@ def main() -> None:
     message.warm_up()
     _warm_up_argparse()
     features.here()
+    _warm_up_tls()
+    _probe_network()
     logging.root.setLevel(logging.INFO)  # see mig.logs.to_stderr
     try:
         os.setpriority(os.PRIO_PROCESS, 0, before)
@@ -249,6 +252,23 @@ def main() -> None:
     heap.prepare_for_forks()
     _send(control, Ready())
     _serve(control)
+
+
+def _warm_up_tls() -> None:
+    """Initialize OpenSSL, which would take each page source and pager 10 ms."""
+    try:
+        importlib.import_module("mig.trust.direct").warm_up()
+    except OSError:
+        native.problem.cache_clear()  # each move checks again, and reports it
+
+
+def _probe_network() -> None:
+    """Probe the kernel's packet rules, which waits for RCU grace periods. Helpers inherit a success, and repeat a failed probe."""
+    for module in ("mig.network.wiring", "mig.network.cell"):
+        importlib.import_module(module).unable()
+    for thread in threading.enumerate():
+        if thread.name == "nft-close":  # no fork may find a thread at work
+            thread.join()
 
 
 def _warm_up_argparse() -> None:
