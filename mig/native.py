@@ -24,7 +24,7 @@ _DECLARED = {
     "look": (c_int, c_void_p, c_uint16, c_uint64, c_void_p, c_uint32, c_int, c_void_p),
     "compare": (None, c_void_p, c_uint16, c_uint64, c_void_p, c_uint32, c_void_p),
     "carry": (None, c_void_p, c_void_p, c_int, c_uint16, c_void_p, c_uint32, c_void_p, c_void_p, c_void_p),
-    "keep": (c_int, c_void_p, c_void_p, c_void_p, c_uint32, c_int, c_void_p, c_uint64, c_void_p),
+    "keep_waiting": (c_int, c_void_p, c_void_p, c_void_p, c_uint32, c_int, c_void_p, c_uint64, c_int, c_void_p),
     "unusual": (c_int, c_int, c_char_p, c_int, c_void_p),
     "compare_and_swap": (c_uint64, c_void_p, c_int, c_uint64, c_uint64),
     "direct_prepare": (c_void_p, c_char_p),

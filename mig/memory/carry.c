@@ -5,7 +5,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-enum { BATCH = 256 << 10, PIECES = 256, HEAD = 16, MOST = 1 << 20 };
+enum { BATCH = 256 << 10, PIECES = 256, HEAD = 16, MOST = 1 << 20, WAIT_MS = 2 };
 enum { STORE = 2, RAW = 0 };
 
 struct range {
@@ -47,7 +47,7 @@ static void send_range(struct direct *d, struct known *k, uint16_t process, stru
 			struct head h = {r.start + from, size, process, STORE, RAW};
 			c->error = direct_write(d, (unsigned char *)&h, sizeof h, 1);
 			if (!c->error)
-				c->error = direct_write(d, contents + from, size, 0);
+				c->error = direct_write(d, contents + from, size, 1);
 			c->wire += sizeof h + size, c->bytes += size;
 		}
 		if (runs[i].part != ZERO)
@@ -82,6 +82,8 @@ void carry(struct direct *d, struct known *k, int pid, uint16_t process, const s
 			left -= size, at += size;
 		}
 	}
+	if (!c->error)
+		c->error = direct_write(d, NULL, 0, 0); /* only now, or each scattered page would be a packet of its own */
 }
 
 struct kept {
@@ -106,8 +108,9 @@ static int whole(int file, const unsigned char *data, size_t size, uint64_t at)
 /* Write incoming uncompressed STORE frames to the page store's files, until about most bytes are written or another kind of frame
  * arrives, which is left in the buffer. files is indexed by process (-1: none). If window is not 0, each file covers 2^window bytes of
  * an address space, and the index is process << (47 - window) | window number. If known is not NULL, the pages' fingerprints are
- * recorded there. Returns 1 at EOF. */
-int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, int window, struct known *known, uint64_t most, struct kept *k)
+ * recorded there. When the data runs out, wait up to WAIT_MS for more, at most waits times. Returns 1 at EOF. */
+int keep_waiting(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, int window, struct known *known, uint64_t most,
+		 int waits, struct kept *k)
 {
 	k->bytes = 0, k->error = 0;
 	while (k->bytes < most) {
@@ -126,6 +129,8 @@ int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, 
 		}
 		if (k->have < size) {
 			long got = direct_read(d, buffer + k->have, size - k->have, 0, 0);
+			if (got < 0 && waits-- > 0)
+				got = direct_read(d, buffer + k->have, size - k->have, WAIT_MS, 0);
 			if (got <= 0)
 				return !got;
 			k->have += got;
@@ -140,6 +145,12 @@ int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, 
 		}
 	}
 	return 0;
+}
+
+/* Only older agents call this, which load this library after an upgrade. */
+int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, int window, struct known *known, uint64_t most, struct kept *k)
+{
+	return keep_waiting(d, buffer, files, n, window, known, most, 0, k);
 }
 
 /* Stores value in the word of 4 or 8 bytes if that equals expected, and returns what the word held.

@@ -43,6 +43,8 @@ FEED = 256 << 10
 """Bytes that are installed from the page store between two checks for faults."""
 FRAMES = 32
 """Frames handled between two checks for faults, because one read may return thousands of tiny frames."""
+WAITS = 8
+"""Short waits for further pre-copied pages between two checks for the keeper's orders."""
 MANY = 100_000
 """The maximum number of ranges in one message."""
 
@@ -256,8 +258,9 @@ class Pager:
             self._disconnected(e)
 
     def _receive(self, stream: Stream) -> None:
+        waits = 0 if self.guest.ranges else WAITS  # with the layout the restore begins, whose faults must not wait
         try:
-            if stream is self.push and not self.pushing and (kept := stream.keep(self.store.plain())):
+            if stream is self.push and not self.pushing and (kept := stream.keep(self.store.plain(), waits=waits)):
                 self.store.bytes += kept
                 self._last_received = time.monotonic()
             for n, f in enumerate(stream.frames(), 1):

@@ -56,18 +56,20 @@ class Stream:
         """Whether more data may be buffered that poll would not report."""
         return isinstance(self.sock, Direct) and self.sock.more
 
-    def keep(self, files: Mapping[int, int], *, window: int = 0, known: int | None = None) -> int:
+    def keep(self, files: Mapping[int, int], *, window: int = 0, known: int | None = None, waits: int = 0) -> int:
         """Write incoming STORE frames straight into ``files`` (by process index) in C, and return the bytes of memory written.
 
         It stops at any other frame, when no data is available, or after :data:`_KEPT` bytes; :meth:`frames` continues from there and
         raises the same errors. With ``window``, each file covers ``2 ** window`` bytes of a process
         (:mod:`mig.memory.checkpoint_pages`). ``known`` is the handle of a fingerprint table in which the pages are recorded.
+        ``waits`` is how often it may wait up to 2 ms for more data, which costs far less than a pass of the caller's loop.
         """
         if not isinstance(self.sock, Direct) or not files:
             return 0
         fds = (ctypes.c_int * (max(files) + 1))(*(files.get(n, -1) for n in range(max(files) + 1)))
         done = _Kept(have=self._have)
-        ended = native.library().keep(self.sock.handle, self._address, fds, len(fds), window, known, _KEPT, ctypes.byref(done))
+        keep = native.library().keep_waiting
+        ended = keep(self.sock.handle, self._address, fds, len(fds), window, known, _KEPT, waits, ctypes.byref(done))
         self._have, self._lacks, self.sock.more = done.have, 0, done.bytes >= _KEPT
         if done.error:
             raise OSError(done.error, os.strerror(done.error))

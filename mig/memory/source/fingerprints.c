@@ -124,6 +124,7 @@ static void add_up(const struct known *k, const unsigned char *page, uint64_t to
 	__m128i sums[SUMS] = {0};
 	for (size_t i = 0; i < WORDS; i++) {
 		__m128i here = _mm_loadu_si128((const __m128i *)page + i);
+#pragma GCC unroll 3 /* or -O2 keeps the sums in memory */
 		for (int s = 0; s < SUMS; s++) {
 			__m128i x = _mm_add_epi32(here, _mm_load_si128(k->words + i + s));
 			sums[s] = _mm_add_epi64(sums[s], _mm_mul_epu32(x, _mm_srli_epi64(x, 32)));
@@ -142,6 +143,7 @@ __attribute__((target("avx2"))) static void add_up_avx2(const struct known *k, c
 	__m256i sums[SUMS] = {0};
 	for (size_t i = 0; i < WORDS; i += 2) {
 		__m256i here = _mm256_loadu_si256((const __m256i *)(page + i * sizeof(__m128i)));
+#pragma GCC unroll 3
 		for (int s = 0; s < SUMS; s++) {
 			__m256i x = _mm256_add_epi32(here, _mm256_loadu_si256((const __m256i *)(k->words + i + s)));
 			sums[s] = _mm256_add_epi64(sums[s], _mm256_mul_epu32(x, _mm256_srli_epi64(x, 32)));

@@ -30,6 +30,7 @@ from mig.memory.source.store import Store
 from mig.trust import direct, links, store
 from mig.trust.direct import Connection, Direct
 from mig.trust.signed_handshake import SignedHandshake
+from tests.support.waiting import until
 
 Pair = tuple[Connection, Connection]
 TOKEN = b"t" * 32
@@ -174,6 +175,18 @@ def test_memory_that_is_carried_is_in_the_store_as_it_was() -> None:
     kept.close()
 
 
+@pytest.mark.parametrize("waits", [0, 8])
+def test_scattered_pages_arrive_although_nothing_follows_them(waits: int) -> None:
+    memory, (here, there) = Memory(8, set()), connect()
+    there.setblocking(False)
+    stream, sizes = Stream(there), []
+    with open(os.memfd_create("store"), "rb") as store:
+        assert stream.keep({0: store.fileno()}, waits=waits) == 0
+        Store(Sender(here)).carry(Fingerprints(), os.getpid(), 0, memory.ranges((0, 1), (2, 3), (7, 8)))
+        until(lambda: sizes.append(stream.keep({0: store.fileno()}, waits=waits)) or sum(sizes) == 3 * PAGE, "all three pages")
+        assert os.pread(store.fileno(), PAGE, memory.start + 7 * PAGE) == memory.map[7 * PAGE :]
+
+
 def test_what_is_not_mapped_any_more_is_left_out() -> None:
     here, _ = connect()
     memory = Memory(4, set())
@@ -265,3 +278,25 @@ def test_all_of_this_under_the_sanitizers(tmp_path: Path) -> None:
     tests = [__file__, "-s", "--noconftest", "-p", "no:cacheprovider", f"--basetemp={tmp_path}/tests", "-k", "not sanitizers"]
     r = subprocess.run(["setarch", "-R", sys.executable, "-c", run, *tests], env=env, capture_output=True, text=True, check=False)
     assert r.returncode == 0 and "Sanitizer" not in r.stderr and "runtime error" not in r.stderr, r.stdout + r.stderr
+
+
+FORKED_HELLOS = """
+import ctypes, os, sys
+from mig import native
+from mig.trust import direct
+direct.warm_up()
+for _ in range(3):
+    if not os.fork():
+        lib, hello = native.library(), ctypes.create_string_buffer(4096)
+        session = lib.direct_begin(lib.direct_prepare(sys.argv[1].encode()), -1, 0)
+        lib.direct_handshake(session, b"", 0, hello)
+        lib.direct_flight(session, hello, len(hello))
+        print(hello.raw[11:43].hex(), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_forks_after_the_warm_up_have_different_client_randoms() -> None:
+    randoms = subprocess.check_output([sys.executable, "-c", FORKED_HELLOS, store.pem()], env={})  # without the sanitizers' library
+    assert len(set(randoms.split())) == 3
