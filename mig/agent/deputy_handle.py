@@ -59,6 +59,7 @@ class DeputyHandle:
         """Called with the root's wait status before the deputy exits, and with whether other processes live on."""
         self.before_replacing: Callable[[list[int]], Awaitable[None]] | None = None
         """Called with the originals of the guest's children before their last signals are collected."""
+        self.warn: Callable[[str], None] = log.warning
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
@@ -100,6 +101,8 @@ class DeputyHandle:
             else:
                 log.error("process %d could not be converted to a deputy, so it stays frozen: %s", self.pid, e)
                 self._frozen = source.group
+                what = f"its original at home could not become its deputy ({e}), so it gets no signals from there"
+                self.warn(f"{what}, and its parent sees status 137 however it exits")
         finally:
             self._in_place.set()
             self._on_originals_gone()

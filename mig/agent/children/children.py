@@ -66,7 +66,7 @@ class Children:
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
         self._gap: SignalGap | None = None
-        deputy.before_replacing = self.watch_signals
+        deputy.before_replacing, deputy.warn = self.watch_signals, self.report_and_warn
         self.parent_death = ParentDeath(guest, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
