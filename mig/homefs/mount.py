@@ -117,7 +117,8 @@ class Mount:
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator()
-        self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator)
+        warn = partial(server.listener.warn, unreliable=False)
+        self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator, warn)
         self._changes, self._sharing, self._is_inherited = server.changes, server.sharing, False
         self._begin(server)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from typing import Any
 
 import pytest
 
+from tests.support.faults.helpers import helpers
 from tests.support.lab.helpers import servant
 from tests.support.lab.pair import Pair
 
@@ -51,4 +54,22 @@ def test_a_guest_moves_on_from_a_directory_that_home_has_renamed(lab: Any) -> No
             p.move(to)
             assert p.there("os.getcwd()") == f"{top}/{new}/work"
         p.end()
+        s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_guest_is_warned_if_its_keeper_does_not_follow_a_rename_in_time(lab: Any) -> None:
+    with servant(lab) as s:
+        top, script = f"/tmp/renamed-{s.pid}", "echo; read line"
+        s.do(f"import subprocess; os.makedirs('{top}/old'); os.chdir('{top}')")
+        s.do(f"child = subprocess.Popen(['mosrun', '-N', 'n2', 'sh', '-c', {script!r}], cwd='old', stdin=-1, stdout=-1, stderr=-1)")
+        pid = s.ask("child.stdout.readline() and child.pid")
+        (keeper,) = [h.pid for h in helpers(lab) if h.guest == pid and h.kind == "mig.cell.keeper"]
+        os.kill(keeper, signal.SIGSTOP)
+        try:
+            s.do("os.rename('old', 'new')")
+            lab.wait_for(lambda: any(f"{top}/new" in str(e) for e in lab.events("n1")), "the event")
+        finally:
+            os.kill(keeper, signal.SIGCONT)
+        assert f"renamed to {top}/new while its host did not answer" in s.ask("child.communicate()[1].decode()")
         s.do(f"import shutil; shutil.rmtree('{top}')")

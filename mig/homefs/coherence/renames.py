@@ -7,7 +7,6 @@ waits, and so do the replies that can.
 
 from __future__ import annotations
 
-import contextlib
 import queue
 import threading
 import time
@@ -17,16 +16,18 @@ from mig import timeouts
 from mig.homefs import threads
 from mig.homefs.callers import RENAMED, AskCaller
 from mig.homefs.coherence.invalidate import Invalidator, renamed
+from mig.homefs.request import InOrder
 
 
 class RenamedDirectories:
     """The keeper's pending lookups on one mount. Thread-safe.
 
     ``in_order`` runs a callback when the host has processed all invalidations so far, and so no longer takes a new name for missing.
+    ``warn`` tells the guest's user.
     """
 
-    def __init__(self, ask: AskCaller, in_order: Callable[[Callable[[], None]], None], invalidator: Invalidator) -> None:
-        self._ask, self._in_order, self._invalidator = ask, in_order, invalidator
+    def __init__(self, ask: AskCaller, in_order: InOrder, invalidator: Invalidator, warn: Callable[[str], None]) -> None:
+        self._ask, self._in_order, self._invalidator, self._warn = ask, in_order, invalidator, warn
         self._lock = threading.Lock()
         self._paths: list[str] = []  # until they have been looked up
         self._waiting: list[Callable[[], None]] = []
@@ -85,6 +86,10 @@ class RenamedDirectories:
                 self._ask(RENAMED, 0, 0, answers.put, path)
 
         self._in_order(ask)
-        with contextlib.suppress(queue.Empty):  # the host is unreachable, or the lookup needs a reply that is held back
+        try:
             for _ in paths:
                 answers.get(timeout=max(0.0, deadline - time.monotonic()))
+        except queue.Empty:  # the host is unreachable, or the lookup needs a reply that is held back
+            if self._invalidator.is_connected:
+                what = f"a directory was renamed to {paths[0]} while its host did not answer"
+                self._warn(f"{what}; if it worked in there, `..` and getcwd may have led to the old place; check its results")
