@@ -27,7 +27,7 @@ def test_a_continued_child_is_reported_once(exits: bool) -> None:
         with contextlib.closing(ProcessReporter(facts, Tasks())) as reporter:
             await reporter.reserve(Mock(talk=AsyncMock(return_value=Pids(first=1000, last=2000))))
             with reporter.for_cell():
-                reporter.start(guest, tell, lambda: False)
+                reporter.start(guest, tell, lambda: False, None)
             await reporter.flush()
             tell.reset_mock()
             reporter.signal_child(child.pid, signal.SIGCONT, 0, None)
