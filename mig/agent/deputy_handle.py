@@ -102,7 +102,7 @@ class DeputyHandle:
                 log.error("process %d could not be converted to a deputy, so it stays frozen: %s", self.pid, e)
                 self._frozen = source.group
                 what = f"its original at home could not become its deputy ({e}), so it gets no signals from there"
-                self.warn(f"{what}, and its parent sees status 137 however it exits")
+                self.warn(f"{what}, and its parent sees status 137 however it exits; judge it by its output")
         finally:
             self._in_place.set()
             self._on_originals_gone()

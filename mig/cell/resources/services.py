@@ -172,7 +172,8 @@ class Services:
             if connection is not None:
                 connection.close()
             else:  # home reports only the connections that it has heard of
-                self._guest.warnings.append(f"its connection to a unix socket did not reach home ({e!r}), so what it has sent is lost")
+                what = f"its connection to a unix socket did not reach home ({e!r}), so what it has sent is lost"
+                self._guest.warnings.append(f"{what}; {losses.RUN_AGAIN}")
             end.close()
             return None
         self._proxies.adopt(External(made, "socket", key, "rw", type=int(end.type)), end, connection, self._guest)
