@@ -11,7 +11,10 @@ import asyncio
 import os
 import signal
 import time
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from enum import StrEnum
+from typing import Any
 
 from mig import paths
 
@@ -19,6 +22,7 @@ from mig import paths
 class Fault(StrEnum):
     """The points at which a move can be made to fail. AFTER_COMMIT and all later ones are past the point of no return."""
 
+    WITHIN_STEP = "within_step"  # source; see :func:`run_step`
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
     BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input
     MID_INJECTION = "mid_injection"  # the injector, with a thread's registers modified
@@ -30,6 +34,7 @@ class Fault(StrEnum):
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent
     BEFORE_RESTORE = "before_restore"  # destination, all images there
+    BEFORE_CRIU = "before_criu"  # destination, about to restore; home has released what it had reserved for a guest that returns
     AT_BARRIER = "at_barrier"  # destination, restored and frozen, not yet ready
     BEFORE_COMMIT = "before_commit"  # source, destination ready
     AFTER_COMMIT = "after_commit"  # source, journal written, GO not sent
@@ -69,6 +74,37 @@ def reach_blocking(point: Fault) -> None:
     if _met(point):
         while (paths.FAULTS / point.value).exists():
             time.sleep(0.02)
+
+
+def run_step(name: str, step: Coroutine[Any, Any, None], cancel: Callable[[str], None]) -> Awaitable[None]:
+    """Return ``step``. If WITHIN_STEP contains ``name`` and a number N, call ``cancel`` when the step waits for the Nth time."""
+    point = paths.FAULTS / Fault.WITHIN_STEP.value
+    try:
+        armed, _, count = point.read_text().partition(" ") if enabled and point.exists() else ("", "", "")
+    except FileNotFoundError:
+        return step
+
+    def hit() -> None:
+        point.with_suffix(".hit").touch()
+        cancel(f"fault point {point.name}")
+
+    return _count_waits(step, int(count), hit) if armed == name else step
+
+
+@types.coroutine
+def _count_waits(step: Coroutine[Any, Any, None], count: int, hit: Callable[[], None]) -> Generator[Any, None, None]:
+    error: BaseException | None = None
+    while True:
+        try:
+            awaited = step.throw(error) if error else step.send(None)
+        except StopIteration:
+            return
+        if not (count := count - 1):
+            hit()
+        try:
+            error = yield awaited
+        except BaseException as e:
+            error = e
 
 
 def _met(point: Fault) -> bool:

@@ -279,6 +279,7 @@ class ProcessFacts(Mapped):
     terminals: int = -1  # pseudo-terminals that the tree has open or serves, hung up ones too; -1: an older version does not count them
     semaphores: list[str] = field(default_factory=list)  # keys of those that it shares with processes at home (mig.semaphores)
     sandbox: Sandbox | None = None
+    may_signal: list[int] | None = None  # those of ppid, pgid and sid that it may signal at home; None: not known
 
     @property
     def has_view(self) -> bool:

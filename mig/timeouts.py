@@ -193,6 +193,8 @@ DOUBT = Work(15.0)
 """How long a move may be in doubt before the caller is told. A restart of omdiscd or a short outage resolves sooner."""
 BETWEEN = WhileFrozen(3.0)
 """Timeout for catching a tree between two of its execs or connects, each of which takes a millisecond."""
+TUNNEL = WhileFrozen(6.0)
+"""Timeout for the datagrams between a frozen guest and its home to arrive, within the step "freeze". After it, the user is warned."""
 EXITING = WhileFrozen(0.5)
 """Timeout for an exiting process to finish."""
 WRITTEN = WhileFrozen(3.0)
@@ -260,8 +262,8 @@ DROPPED = Silence(5.0)
 may read stale contents until its host is reachable again.
 """
 NOTICED = Silence(2.0)
-"""How long replies are held back until the host has applied pending invalidations. It is bounded because those may wait for these very
-replies.
+"""How long replies are held back at least until the host has applied pending invalidations. They are sent when its caches have timed out
+too, because the invalidations may wait for these very replies.
 """
 BARRIER = Silence(5.0)
 """Timeout for a host to process all pending invalidations."""

@@ -116,6 +116,7 @@ class Agent:
         g.tasks.spawn(lasting(self.signals.watch_sigstop, 1.0))
         g.tasks.spawn(lasting(partial(cgroups.follow, lambda: g.pid, lambda: g.life.epoch, self.keepers.send), 1.0))
         g.tasks.spawn(lasting(self.children.run, 1.0))
+        g.tasks.spawn(self.children.parent_death.watch_parent())
         g.tasks.spawn(idle_exit.watch(g))
         await self._done.wait()
         g.tasks.cancel()
@@ -233,7 +234,7 @@ class Agent:
         self.children.on_keeper_closed(k.epoch)
         if k.epoch < self.guest.life.epoch:
             self.resources.network.drop(k.epoch)
-        self.resources.network.left_behind.give_up(k.epoch)
+        self.resources.network.left_behind.on_keeper_closed(k.epoch)
 
     async def _on_keeper_message(self, k: KeeperLink, m: wire.Map) -> None:
         g = self.guest
@@ -251,8 +252,9 @@ class Agent:
             case home.Ping(sent=sent, guest=clocks):
                 k.note_clock(sent)
                 self.resources.advance_clocks(clocks)
+                exited = self.children.parent_death.exited_parent()
                 with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.Pong(cut_off=self.supervisor.cut_off, sent=sent, realtime=time.time_ns()))
+                    await k.send(home.Pong(cut_off=self.supervisor.cut_off, sent=sent, realtime=time.time_ns(), exited_parent=exited))
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.note_clock(sent)

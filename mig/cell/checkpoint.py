@@ -45,6 +45,8 @@ class CheckpointSource(HostSource):
 
     lazy = Checkpointed
 
+    leaves = False
+
     def __init__(self, keeper: Host, to: NodeInfo, order: home.Save) -> None:
         super().__init__(keeper, Destination(to), order.request)
         self.dest.rings = STORES

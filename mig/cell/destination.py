@@ -69,6 +69,7 @@ from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
 from mig.network import plain, socket_state, sockets
 from mig.network.internal import Internal
+from mig.network.receive_buffers import ReceiveBuffers
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
@@ -87,6 +88,7 @@ class DestinationKeeper(KeeperBase):
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
+        self.buffers = ReceiveBuffers(lambda: self.guest.pids(), self._warn_of_network)
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
@@ -263,7 +265,11 @@ class DestinationKeeper(KeeperBase):
         if self._internal is not None:
             self._internal.release()
         if rests := [socket_state.Rest.from_map(r) for r in head.sockets]:
-            socket_state.apply(rests, {n: p for p, n in self._guest.numbers().items()})
+            socket_state.apply(rests, pids := {n: p for p, n in self._guest.numbers().items()})
+            for r in rests:
+                if r.backlog is not None and r.pid in pids:
+                    self.buffers.add(pids[r.pid], r.fd, r.backlog)
+            self.buffers.before_release(None)  # at home, datagrams to an ephemeral port reach the copy from now on
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
@@ -287,6 +293,9 @@ class DestinationKeeper(KeeperBase):
             word = await self._fill()
         go = self._expect(word, Go)
         await reach(Fault.BEFORE_RUNNING)
+        if self.buffers:
+            counts = self.request.counts_packets
+            self.buffers.before_release((await self.agent.talk(home.AskPackets(), home.Packets)).waiting if counts else None)
         if self.request.leased:
             await self._lease.begin(self.agent)
         cell.check()
@@ -341,6 +350,7 @@ class DestinationKeeper(KeeperBase):
             self._internal.pin()
         marks = await self._shared_positions(img) if self.facts.shared_files else {}
         shared = self.shared.whole(head.shared) | self.semaphores.for_restore()
+        await reach(Fault.BEFORE_CRIU)
         await cell.restore(alternatives, lazy=lazy, shared=shared, same_mapped=head.same_mapped)
         self.shared.close()
         return head, locks, marks, Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1))
@@ -354,6 +364,9 @@ class DestinationKeeper(KeeperBase):
         self.settings = Settings.from_wire(start.settings)
         await self.prepared.cell.launch(start, self.withheld.without(self.facts.groups or ()))
         return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
+
+    def _warn_of_network(self, text: str) -> None:
+        self._tasks.spawn(self.tell_agent(home.Notice(kind="network", text=text, prints=True)))
 
     def _must_hurry(self) -> bool:
         """Return whether a move, checkpoint, freeze or stop waits for the guest."""

@@ -34,8 +34,12 @@ class Guest:
         """The cgroup of a subtree that is being split off."""
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
+        self.has_parent = True
+        """False once the placeholder for its parent has exited (:mod:`mig.cell.children.parent_exit`)."""
         self.warnings: list[str] = []
         self.waits = OverdueWaits()
+        self.resumed_ns = 0
+        """The monotonic time at which it began to run here."""
         self._resumed_by = 0.0
         self._signalled_at: float | None = None
 
@@ -101,7 +105,7 @@ class Guest:
 
     def on_resume(self) -> None:
         """Note that the restored guest has been thawed."""
-        self._resumed_by = time.monotonic() + _RESUME_S
+        self.resumed_ns, self._resumed_by = time.monotonic_ns(), time.monotonic() + _RESUME_S
 
     async def wait_until_resumed(self) -> None:
         """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""

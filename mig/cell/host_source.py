@@ -13,9 +13,11 @@ import logging
 import os
 import random
 from collections.abc import Awaitable, Iterable
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from mig import logs, timeouts
+from mig.cell.children.reporter import ProcessReporter
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
 from mig.cell.prepared_cell import PreparedCell
@@ -49,8 +51,9 @@ from mig.migration.peer import Destination
 from mig.migration.runner import describe
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
-from mig.network import internal, reuseport, transient_states
+from mig.network import drops, internal, reuseport, transient_states
 from mig.network import sockets as inet
+from mig.network.receive_buffers import ReceiveBuffers
 from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
 
@@ -79,6 +82,8 @@ class Host(Protocol):
     withheld: Withheld
     criu_crash: CriuCrash
     tracers: Tracers
+    children: ProcessReporter
+    buffers: ReceiveBuffers
     held: bool
     """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
 
@@ -125,11 +130,11 @@ async def look(keeper: Host) -> ProcessFacts:
         if (home := of_home.get(e.id)) is not None:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
             e.mirrored, e.two_way, e.paged = home.mirrored, home.two_way, home.paged
-    pid, ppid = (then.pid, then.ppid) if keeper.guest.has_root else (now.pid, 1)
+    pid, ppid = (then.pid, then.ppid if keeper.guest.has_parent else 1) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
         now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
-        semaphores=then.semaphores, **keeper.withheld.whole(now),
+        semaphores=then.semaphores, may_signal=then.may_signal, **keeper.withheld.whole(now),
     )  # fmt: skip
 
 
@@ -154,6 +159,9 @@ def _renamed_error(names: set[str]) -> Changed:
 class HostSource(SourceBase):
     """The steps of one move of ``keeper``'s guest to ``dest``. ``request`` is the agent's part of the prepare message."""
 
+    leaves = True
+    """Whether the guest's cell ends if all steps succeed."""
+
     def __init__(self, keeper: Host, dest: Destination, request: dict[str, Any], memory: tuple[str, int] = ("auto", 0)) -> None:
         asked = HomesPart.from_map(request)
         super().__init__(asked.mid, dest, keeper.prepared.cell.guest_cgroup, keeper.facts, keeper.guest.pid, keeper.node)
@@ -174,6 +182,7 @@ class HostSource(SourceBase):
         saved.
         """
         self._knows = False
+        self._counts_packets = bool(asked.counts_packets)
         self._overdue: asyncio.Future[home.Replaced] | None = None  # the answer to AskReplaced, if the move went on without it
 
     def orphans(self) -> list[int]:
@@ -211,6 +220,7 @@ class HostSource(SourceBase):
                 await self.let_connect(ports)
             case Step.FREEZE:
                 self.keeper.held = True
+                self.keeper.buffers.before_freeze(self.inet.values())
                 await self.freeze()
                 if _overlooked(self.keeper, self.facts, self.targets):
                     raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
@@ -221,6 +231,9 @@ class HostSource(SourceBase):
                     raise MoveFailed("it connected to the network while the move was prepared", hint="try again")
                 if self.inet:
                     await self._hold_network()
+                await self._flush_tunnel()
+                if self.inet:
+                    self.keeper.buffers.before_dump(self.inet)
             case Step.DUMP:
                 await all_of(self._dump(), self._let_finish())
             case Step.DRAIN:
@@ -279,7 +292,7 @@ class HostSource(SourceBase):
                     await self.keeper.ask_agent(home.NamesBack(), home.NamesAreBack)
             case Step.HOLD:
                 self.keeper.semaphores.resume()
-                await self.keeper.tell_agent(home.Unhold())
+                await self._unhold()
             case Step.DUMP:
                 await self.undo_dump()
             case Step.FREEZE:
@@ -306,7 +319,26 @@ class HostSource(SourceBase):
             return
         own = [(c.protocol, c.local, c.remote) for s in self.inet.values() if (c := s.connection) is not None]
         await self.keeper.ask_agent(home.HoldNetwork(connections=own), home.NetworkHeld)
-        self.keeper.network.deafen(True)  # not before: datagrams that were on their way would be lost
+        self.keeper.network.deafen(True, udp=False)
+
+    async def _flush_tunnel(self) -> None:
+        """Let the datagrams that are on their way arrive, and then block those too."""
+        network, has_udp = self.keeper.network, any(s.protocol == "udp" for s in self.inet.values())
+        ask = partial(self.keeper.ask_agent, home.AskPackets(), home.Packets)
+        if self._counts_packets and not await network.flush(ask, receives=has_udp, leaves=self.leaves):
+            await self.keeper.tell_agent(home.Notice(kind="network", text=drops.IN_TUNNEL, prints=True))
+        if has_udp:
+            network.deafen(True)
+
+    async def _unhold(self) -> None:
+        """Have home resume the guest's input, once its sockets have room for the datagrams that wait there."""
+        waiting = None
+        try:
+            if self.keeper.buffers and self._counts_packets:
+                waiting = (await self.keeper.ask_agent(home.AskPackets(), home.Packets)).waiting
+        finally:
+            self.keeper.buffers.before_release(waiting)
+            await self.keeper.tell_agent(home.Unhold())
 
     async def _let_finish(self) -> None:
         """Tell home which closed connections are still sending, so that they can finish from this node after the guest has left."""

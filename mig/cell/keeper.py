@@ -20,7 +20,6 @@ from functools import partial
 
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
-from mig.cell.children import parent_death
 from mig.cell.children.floods import FloodFilter
 from mig.cell.host_source import HostSource, look
 from mig.cell.resources import callers, mmap_conflict
@@ -107,7 +106,7 @@ class Keeper(RunningKeeper):
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:
                 self.guest.note_signal(sent.at)
                 await self.guest.wait_until_resumed()
-                if sent.parent_death and not (sig := parent_death.latest(self.tracers.parent_death, self.guest.pid, sig)):
+                if sent.parent_death and (wanted := self.tracers.parent_death) and not (sig := wanted.latest(self.guest, sig)):
                     return
                 if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
                     self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
@@ -133,6 +132,9 @@ class Keeper(RunningKeeper):
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
                 self._tasks.spawn(self._report_skew(wall_clock.skew(pong.realtime, pong.sent, lease.clock)))
+                self._check_parent(pong.exited_parent)
+            case children.ParentExited(pid=pid):
+                self._check_parent(pid)
             case home.Foreground(on=on):
                 await self.prepared.cell.set_foreground(on)
             case home.Move() as order:
@@ -255,6 +257,7 @@ class Keeper(RunningKeeper):
             await self._send_warnings()  # the checkpoint keeps them
             self._prepare_dump(order)
             await self.tell_agent(await checkpoint.take(self, order))
+            self._check_parent()
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
             await self.tell_agent(home.Saved(number=order.number, error=MoveFailed(why).to_wire()))

@@ -15,7 +15,6 @@ from functools import partial
 from mig import losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.cell import lease, survivors, wall_clock
-from mig.cell.children import parent_death
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -26,7 +25,7 @@ from mig.checkpoints.lease import SILENT_S
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.homefs.client import mount, pending
-from mig.kernel import clocks, procfs
+from mig.kernel import clocks, priority, procfs
 from mig.messages import home
 from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
@@ -48,7 +47,7 @@ class RunningKeeper(DestinationKeeper):
         self._moving: Runner | None = None
         self._without_files = False
         self._kept = threading.Event()
-        self._has_exited = self._is_stop_held = False
+        self._has_exited = self._is_stop_held = self._has_parent_exited = False
         self._expects_stop = False
         """Whether the next stop is not the root's own doing: home has sent it, or the root has arrived stopped."""
         self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
@@ -104,16 +103,18 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self._guest_events())
         self._kept.set()
         self._tasks.spawn(self._await_source_ack())
+        self._tasks.spawn(self._lower_priority())
         self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.spawn(self._home_cgroups.sentinel.watch())
         self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
+        self._tasks.spawn(lasting(self.buffers.run, 1.0))
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
         if self.tracers.probes is not None:
             self._tasks.spawn(self.tracers.probes.run())
         if self.tracers.parent_death is not None and self.guest.has_root:
-            self._tasks.spawn(parent_death.report(self.tracers.parent_death, self.guest.pid, self.tell_agent))
+            self._tasks.spawn(self.tracers.parent_death.report(self.guest, self.tell_agent))
         if self.tracers.watches is not None:
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
@@ -125,6 +126,12 @@ class RunningKeeper(DestinationKeeper):
             self.parked = self.prepared.park()
         else:
             self.prepared.end()
+
+    async def _lower_priority(self) -> None:
+        """Return the helpers to normal priority when the guest no longer waits for its memory."""
+        await self.memory.wait(0)
+        with contextlib.suppress(OSError):  # the cell has ended
+            priority.group_ordinary(self.prepared.cell.own_cgroup.procs())
 
     async def _guest_events(self) -> None:
         try:
@@ -272,6 +279,13 @@ class RunningKeeper(DestinationKeeper):
                 await self._send_stats()
             await beat(1)
 
+    def _check_parent(self, exited: int | None = None) -> None:
+        """Let the guest see its parent's exit, if home has reported that now (``exited`` is its PID) or earlier."""
+        self._has_parent_exited |= exited == self.facts.ppid
+        if self._has_parent_exited and self.guest.has_root and not (self.holding or self._has_exited or self.over.is_set()):
+            is_settled = self.row.state == "running" and not (self._moving or self.held)
+            self.tracers.parent_exit.apply(self.guest, self.tracers.parent_death, is_settled=is_settled)
+
     async def _wait_for_write_back(self) -> None:
         try:
             await pending.drain(self.prepared.device)
@@ -285,6 +299,7 @@ class RunningKeeper(DestinationKeeper):
             await self.tracers.probes.flush()
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
         notices += self.tracers.cpu_clocks.take()
+        notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
@@ -320,6 +335,8 @@ class RunningKeeper(DestinationKeeper):
             return FROZEN
         if self._lease.is_frozen:
             return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
+        if self.memory.lacks_memory:
+            return f"its pages wait for memory on {self.node.name}: free some there, or raise its memory limit"
         if self._pong is None or self.holding:
             return ""
         received, pong = self._pong

@@ -164,9 +164,11 @@ class CellOutput(CellPipe):
             self._source.resume()
 
     async def sync(self) -> None:
-        """Forward all output in the pipe, wait for the home agent's acknowledgment, and continue."""
-        await self.drain()
-        self.resume()
+        """Forward all output in the pipe, wait for the home agent's acknowledgment, and continue, even if this is cancelled."""
+        try:
+            await self.drain()
+        finally:
+            self.resume()
 
     @property
     def is_synced(self) -> bool:

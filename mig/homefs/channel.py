@@ -7,17 +7,20 @@ import errno
 import logging
 import socket
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
 from mig.homefs import protocol as p
+from mig.homefs.coherence import late_replies
 from mig.homefs.coherence.cached_metadata import StaleEntryError
+from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
 from mig.homefs.operations import Operations
-from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, MissingName, Request
+from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, ErrorWithBody, Request
 from mig.kernel import libc
 from mig.kernel.filelocks import F_UNLCK
 
@@ -42,6 +45,7 @@ class ReplyOrder(Protocol):
     """The mount's interface for ordering replies after the invalidations that changes at home have caused, and for write-behind."""
 
     fenced: bool
+    invalidator: Invalidator
     operations: Operations
     renames: RenamedDirectories
 
@@ -117,6 +121,7 @@ class Channel:
                 return
             if op in IN_ORDER:
                 self._home.process_changes()  # the host may have used a directory entry that home has just changed
+            began = time.monotonic()
             if op in AS_GUEST:
                 self._become_guest(uid, gid, credentials)
             elif op in AS_ROOT:
@@ -130,8 +135,8 @@ class Channel:
                 reply = beyond
         except StaleEntryError:
             self._home.restart_lookup(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED, node=r.node)
-        except MissingName as e:
-            self._home.in_order(partial(self._fail_late, r.unique, errno.ENOENT, e.listing))
+        except ErrorWithBody as e:
+            self._in_order(op, uid, r.node, partial(self._fail_late, r.unique, e.errno or errno.EIO, e.body))
         except OSError as e:
             if op in IN_ORDER:
                 self._in_order(op, uid, r.node, partial(self._fail_late, r.unique, e.errno or errno.EIO))
@@ -142,31 +147,37 @@ class Channel:
             self._reply(r.unique, errno.EIO)
         else:
             if isinstance(reply, Deferred):
-                answer = partial(self._answer_late, r.unique, reply.reply)
+                answer = partial(self._answer_late, op, r.unique, began, reply.reply)
                 reply.begin(partial(self._after_read, uid, r.node, answer) if op == p.READ else answer)
             elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_coherent():
                 if op == p.LOOKUP and self._home.has_stale_entries():  # this reply cannot wait for them, but the GETATTR of a stat(2) can
                     reply = p.with_expired_attributes(reply)
-                self._in_order(op, uid, r.node, partial(self._answer_late, r.unique, reply))
+                self._in_order(op, uid, r.node, partial(self._answer_late, op, r.unique, began, reply))
             elif op == p.READ and self._home.may_tell_of_rename(r.node):
                 data = bytes(r.data[:reply]) if isinstance(reply, int) else reply
-                self._after_renames(uid, r.node, partial(self._answer_late, r.unique, data))
+                self._after_renames(uid, r.node, partial(self._answer_late, op, r.unique, began, data))
             else:
                 self._answer(r, reply)
 
     def _in_order(self, op: int, uid: int, node: int, answer: Callable[[], None]) -> None:
         """Call ``answer`` when the host has caught up with home. The keeper's lookups after a rename take locks."""
         is_locked = op not in UNLOCKED and op not in (p.SETLK, p.SETLKW)
-        self._home.in_order(answer if is_locked else partial(self._after_renames, uid, node, answer), locked=is_locked)
+        if op not in (p.RENAME, p.RENAME2):  # one between directories excludes any other move of a dentry
+            answer = partial(self._after_renames, uid, node, answer, locked=is_locked)
+        self._home.in_order(answer, locked=is_locked)
 
     def _after_read(self, uid: int, node: int, answer: Callable[[], None]) -> None:
         self._after_renames(uid, node, answer) if self._home.may_tell_of_rename(node) else answer()
 
-    def _after_renames(self, uid: int, node: int, answer: Callable[[], None]) -> None:
+    def _after_renames(self, uid: int, node: int, answer: Callable[[], None], *, locked: bool = False) -> None:
         """Call ``answer`` when the host has followed home's renames, or at once if the request may be CRIU's or part of that lookup."""
         o, renames = self._home.operations, self._home.renames
-        is_roots = renames.are_pending and self._guest.privileged and o.databases.is_restored
-        renames.after(answer) if uid or (is_roots and not renames.passes_through(o.nodes.known_path(node))) else answer()
+        if not renames.are_pending:
+            return answer()
+        path = o.nodes.known_path(node)
+        if not uid and not (self._guest.privileged and o.databases.is_restored and not renames.passes_through(path)):
+            return answer()
+        renames.after_if_unrelated(node, path, answer) if locked else renames.after(answer)
 
     def _send_batch(self) -> None:
         if self._batch:
@@ -203,12 +214,14 @@ class Channel:
         if r.unique & p.DROP_ALL:
             self._reply(p.SYNC_NUMBER | p.DROP_ALL, 0)
 
-    def _answer_late(self, unique: int, reply: bytes | Callable[[], bytes]) -> None:
-        """Send a deferred reply; callable from any thread."""
+    def _answer_late(self, op: int, unique: int, began: float, reply: bytes | Callable[[], bytes]) -> None:
+        """Send the deferred reply to a request whose execution ``began`` at that monotonic time; callable from any thread."""
         try:
             reply = reply if isinstance(reply, bytes) else reply()
         except OSError as e:
             return self._fail_late(unique, e.errno or errno.EIO)
+        is_overtaken = partial(self._home.invalidator.may_have_invalidated, since=began)
+        reply = late_replies.shorten(op, reply, time.monotonic() - began, is_overtaken)
         try:
             with self._sending:
                 self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, unique) + reply)

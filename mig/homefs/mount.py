@@ -116,7 +116,7 @@ class Mount:
         self.fenced = False
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
-        self.invalidator = Invalidator()
+        self.invalidator = Invalidator(self.nodes.stale_for)
         warn = partial(server.listener.warn, unreliable=False)
         self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator, warn)
         self._changes, self._sharing, self._is_inherited = server.changes, server.sharing, False
@@ -349,7 +349,7 @@ class Mount:
     def moved(self, directory: Key) -> None:
         """Have the host look up a directory that was renamed, which moves its dentry."""
         if self.operations.keeper_answers and (path := self.nodes.new_path(directory)):
-            self.renames.add(path)
+            self.renames.add(path, self.nodes.known_path(self.nodes.number(directory) or 0))
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""
@@ -369,6 +369,7 @@ class Mount:
             names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
             self.invalidator.notify(names, in_order=False)
+            self.renames.unlock({parent for g in gone for parent, _ in g.names})
 
     def expire(self, *, heard: bool = True, but: Collection[int] = (), may_time_out: bool = False) -> bool:
         """Expire the host's cached entries and attributes, and return whether it confirmed in time.  The nodes ``but`` are skipped, and

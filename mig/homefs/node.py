@@ -119,6 +119,11 @@ class CacheTimeouts:
     hidden: Counter[tuple[int, int]] = field(default_factory=Counter)
     """For each file, the number of hard links that the undo log has added and the guest must not see."""
 
+    @property
+    def usual_s(self) -> float:
+        """The longest timeout of anything but installed software."""
+        return max(self.entry_s, self.attr_s, self.stable_s, p.MISSING_S)
+
     def of_entry(self, node: Node) -> float:
         """Return the timeout of an entry that leads to ``node``."""
         return self.installed_s if node.is_installed else self.stable_s if node.has_stable_name else self.entry_s

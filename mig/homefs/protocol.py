@@ -111,11 +111,15 @@ NOTIFY_BARRIER = 0
 """Our own notification code, never passed to the kernel.  The pump acknowledges it with :data:`BARRIER_ACK`."""
 NOTIFY_RENAMED = 4096
 """Another of our own, which the pump passes to the keeper (:mod:`mig.homefs.coherence.renames`)."""
+NOTIFY_INODE_BARRIER = 4097
+"""A barrier that does not wait for the invalidations of entries.  The pump acknowledges it with :data:`INODE_BARRIER_ACK`."""
 NOTIFY_INVAL_INODE = 2
 NOTIFY_INVAL_ENTRY = 3
 NOTIFY_STORE = 4
 EXPIRE_ONLY = 1 << 0
-BARRIER_ACK = b"\x01"
+BARRIER_ACK, INODE_BARRIER_ACK = 2, 3  # one byte each
+OLD_BARRIER_ACK = 1
+"""The :data:`BARRIER_ACK` of an older pump, which has one thread and ignores :data:`NOTIFY_INODE_BARRIER`."""
 
 # our additions for the relay's cache (mig/relay/cache.c); home uses none of them unless a request has HAS_CACHE
 HAS_CACHE, WOULD_CACHE = 1, 2  # in the padding of IN_HEADER
@@ -128,9 +132,10 @@ PIN = 4096
 """The opcode that makes home open the file behind a local handle, which is its body.  It has no reply."""
 GENERATIONS = 1 << 14
 MISSING_S = 3.0
-"""Seconds for which the relay repeats that a name is missing, or that an access is permitted."""
+"""Seconds for which the relay repeats that a name or an extended attribute is missing, or that an access is permitted."""
 WANTS_LISTING = 16  # in the padding of IN_HEADER; ENOENT may then have a body: a zero byte, and each name with one
 WANTS_LEASE, LEASED = 256, 1 << 56  # of a missing name (mig.homefs.coherence.negative_entries), or an open that may be pinned late
+WANTS_NEIGHBOURS = 512  # of a GETXATTR or LISTXATTR; a CACHEABLE reply then ends with nodes and their number (mig/relay/xattrs.c)
 MAX_LISTED = 8192
 """The most names in the listing of a directory."""
 

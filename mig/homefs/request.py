@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -22,12 +23,19 @@ class Deferred:
     reply: bytes | Callable[[], bytes]
 
 
-class MissingName(FileNotFoundError):
+class ErrorWithBody(OSError):
+    """An error whose reply has a ``body`` for the host's relay."""
+
+    def __init__(self, number: int, body: bytes) -> None:
+        super().__init__(number, os.strerror(number))
+        self.body = body
+
+
+class MissingName(ErrorWithBody, FileNotFoundError):
     """The error of a LOOKUP, whose reply carries the directory's ``listing`` (:mod:`mig.homefs.coherence.listings`)."""
 
     def __init__(self, listing: bytes) -> None:
-        super().__init__(errno.ENOENT, "no such name")
-        self.listing = listing
+        super().__init__(errno.ENOENT, listing)
 
 
 @dataclass(slots=True)

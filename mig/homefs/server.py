@@ -149,9 +149,8 @@ class HomeServer:
         threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 
     def _wait_for_hosts(self) -> None:
-        timeout_s = max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S
         for m in self.mounts():
-            m.invalidator.wait(timeout_s, m.nodes.installed_until)
+            m.invalidator.wait(self.validity.usual_s + ARRIVED_S, m.nodes.installed_until)
 
     def begin_logging(self) -> None:
         """Revoke the replies that hosts have cached before the guest's accesses were logged.  Raises :class:`MigError`."""

@@ -124,6 +124,7 @@ def _inspect(
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         is_in_proc=any(m.cwd == "/proc" or any(f.target == "/proc" for f in m.files) for m in scene.members),
+        may_signal=None if guest else [p for p in sorted({st.ppid, st.pgid, st.sid}) if p > 1 and _may_signal(status[0], p)],
         reasons=sentences(found.obstacles) + cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
     )
@@ -232,6 +233,15 @@ def _mounts(pid: int) -> tuple[frozenset[int] | None, tuple[str, ...]]:
     except OSError:
         return None, ()  # a zombie has no mounts; those of a hidden process are not ours to see
     return None if partial else frozenset(number for number, _ in known), tuple(m.where for _, m in known if m.kind == "hugetlbfs")
+
+
+def _may_signal(sender: procfs.Status, pid: int) -> bool:
+    """Return whether the sender's real or effective user ID is the real or saved one of process ``pid``, as kill(2) requires."""
+    try:
+        real, _, saved, _ = procfs.status(pid).uids
+    except ProcessLookupError:
+        return False
+    return not {real, saved}.isdisjoint(sender.uids[:2])
 
 
 def _inner(pid: int) -> int:

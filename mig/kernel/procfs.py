@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -105,6 +106,15 @@ def state(pid: int) -> str | None:
         return stat(pid).state
     except ProcessLookupError:
         return None
+
+
+def is_dying(pid: int) -> bool:
+    """Return whether the process is gone, is exiting, or has a pending SIGKILL."""
+    try:
+        signals = status(pid)
+        return stat(pid).is_exiting or bool((signals.sig_pending | signals.shd_pending) >> (signal.SIGKILL - 1) & 1)
+    except ProcessLookupError:
+        return True
 
 
 class Status(NamedTuple):

@@ -9,6 +9,7 @@ import ctypes
 import errno
 import fcntl
 import functools
+import math
 import mmap
 import os
 import re
@@ -19,7 +20,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from mig.kernel import mounts
+from mig.kernel import clocks, mounts
 from mig.kernel.libc import oserror
 
 _NR_PERF_EVENT_OPEN = 298
@@ -31,7 +32,9 @@ _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
 _ATTR = struct.Struct("=IIQQQ8xQI40xi")  # type, size, config, sample_period, sample_type, flags, wakeup_events, clockid
 _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
 _FORK, _RECORD_FORK = struct.Struct("=8xii8xQ"), 7  # pid, ppid, time
-_DATA_HEAD = 1024
+_DATA_HEAD, _DATA_TAIL = 1024, 1032
+_MAX_RECORD = 128
+"""Bytes that a record may have overwritten before the ring's head includes it."""
 _libc = ctypes.CDLL(None, use_errno=True)
 _anchors: dict[str, int] | None = None
 _closing: deque[int] = deque()
@@ -87,61 +90,104 @@ class Sample(NamedTuple):
 
 
 class Recorder:
-    """The latest hits of the tracepoint ``event`` that match ``condition``, in ``thread``, in ``cgroup``, or else in all processes.
+    """The hits of the tracepoint ``event`` that match ``condition``, in ``thread``, in ``cgroup``, or else in all processes.
 
     ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps about 60 hits in each of its ``pages`` (a power of two),
-    and overwrites the oldest. With ``wakes``, each hit makes one of :attr:`fds` readable for one poll. With ``forks``, each new process
-    is a hit too, whose only field is its parent's PID. The constructor raises ``OSError`` like that of :class:`Counter`.
+    and overwrites the oldest, or with ``keeps_first`` drops the newest. With ``wakes``, each hit makes one of :attr:`fds` readable for one
+    poll. With ``forks``, each new process is a hit too, whose only field is its parent's PID. The constructor raises ``OSError`` like that
+    of :class:`Counter`.
     """
 
     def __init__(
         self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
-        wakes: bool = False, forks: bool = False,
+        wakes: bool = False, forks: bool = False, keeps_first: bool = False,
     ) -> None:  # fmt: skip
-        self.pages, self._ring_bytes = pages, pages * mmap.PAGESIZE
+        self.pages, self._ring_bytes, self._keeps_first = pages, pages * mmap.PAGESIZE, keeps_first
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
         self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
-        flags = _USE_CLOCKID | _WRITE_BACKWARD | _TASK * forks
+        flags = _USE_CLOCKID | _WRITE_BACKWARD * (not keeps_first) | _TASK * forks
         attr = _attributes(event, flags, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW, wakes=wakes)
         self._fds = _open(event, condition, attr, None if thread is None else [thread], cgroup)
-        try:  # a buffer that is mapped read-only is overwritten
-            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=mmap.PROT_READ) for fd in self._fds]
+        protection = mmap.PROT_READ | mmap.PROT_WRITE * keeps_first  # a buffer that is mapped read-only is overwritten
+        try:
+            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=protection) for fd in self._fds]
         except OSError:
             close_later(self._fds)
             raise
+        self._taken = [0] * len(self._rings)
+        self._held: list[Sample] = []
 
     @property
     def fds(self) -> list[int]:
         """The descriptors to poll."""
         return list(self._fds)
 
-    def read(self, since_ns: int = 0) -> Iterator[Sample]:
-        """Yield the recorded hits since that time, each CPU's latest first."""
-        for ring in self._rings:
-            if not (head := int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little")):
-                continue  # it has never been written
-            head %= self._ring_bytes
-            data, at = ring[mmap.PAGESIZE + head :] + ring[mmap.PAGESIZE : mmap.PAGESIZE + head], 0
-            while at + _SAMPLE.size <= self._ring_bytes:
-                kind, size, pid, time_ns = _SAMPLE.unpack_from(data, at)
-                if not size or at + size > self._ring_bytes or (kind == _RECORD_SAMPLE and time_ns < since_ns):
-                    break
-                if kind == _RECORD_SAMPLE:
-                    yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
-                elif kind == _RECORD_FORK:
-                    pid, parent, time_ns = _FORK.unpack_from(data, at)
-                    if time_ns < since_ns:
-                        break
-                    if pid != parent:  # else it is a thread
-                        yield Sample(time_ns, pid, (parent,))
-                at += size
+    @property
+    def has_news(self) -> bool:
+        """Whether there is a hit that :meth:`take` has not returned."""
+        return bool(self._held) or any(_written(ring) != self._taken[n] for n, ring in enumerate(self._rings))
+
+    def take(self, *, since_ns: int = 0, until_ns: float = math.inf) -> tuple[list[Sample], bool]:
+        """Return the hits since the last call, oldest first, and whether others may have been lost.
+
+        Those before ``since_ns`` do not count. Those from ``until_ns`` on are left for the next call, so that the hits of several
+        recorders can be merged in their order.
+        """
+        samples, is_overrun = self._held, False
+        for n, ring in enumerate(self._rings):
+            if (written := _written(ring)) != (taken := self._taken[n]):
+                data, is_cut = self._take_first(ring, taken, written) if self._keeps_first else self._take_last(ring, taken, written)
+                new, self._taken[n] = list(self._parse(data)), written
+                is_overrun |= is_cut and (self._keeps_first or all(sample.time_ns >= since_ns for sample in new))
+                samples = samples + new
+        self._held = [sample for sample in samples if sample.time_ns >= until_ns]
+        return sorted(sample for sample in samples if since_ns <= sample.time_ns < until_ns), is_overrun
+
+    def _take_last(self, ring: mmap.mmap, taken: int, written: int) -> tuple[bytes, bool]:
+        data = self._copy(ring, -written)
+        intact = max(0, self._ring_bytes - _MAX_RECORD - (_written(ring) - written))  # the kernel writes on during the copy
+        return data[: min(written - taken, intact)], written - taken > intact
+
+    def _take_first(self, ring: mmap.mmap, taken: int, written: int) -> tuple[bytes, bool]:
+        data = self._copy(ring, taken)
+        ring[_DATA_TAIL : _DATA_TAIL + 8] = written.to_bytes(8, "little")
+        return data[: written - taken], _written(ring) - taken > self._ring_bytes - _MAX_RECORD
+
+    def _copy(self, ring: mmap.mmap, position: int) -> bytes:
+        start = mmap.PAGESIZE + position % self._ring_bytes
+        return ring[start:] + ring[mmap.PAGESIZE : start]
+
+    def _parse(self, data: bytes) -> Iterator[Sample]:
+        at = 0
+        while at + _SAMPLE.size <= len(data):
+            kind, size, pid, time_ns = _SAMPLE.unpack_from(data, at)
+            if not size or at + size > len(data):
+                break
+            if kind == _RECORD_SAMPLE:
+                yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
+            elif kind == _RECORD_FORK:
+                pid, parent, time_ns = _FORK.unpack_from(data, at)
+                if pid != parent:  # else it is a thread
+                    yield Sample(time_ns, pid, (parent,))
+            at += size
 
     def close(self) -> None:
         """Stop recording, as :meth:`Counter.close` does."""
+        self._held = []
         while self._rings:
             self._rings.pop().close()
         fds, self._fds = self._fds, []
         close_later(fds)
+
+
+def _written(ring: mmap.mmap) -> int:
+    """Return how many bytes the kernel has ever written to a ring, whose head counts up or down from 0."""
+    return abs(int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little", signed=True))
+
+
+def now_ns() -> int:
+    """Return the present time on the clock of :class:`Sample`."""
+    return time.monotonic_ns() - clocks.monotonic_offset()
 
 
 def _attributes(event: str, flags: int, sample: int = 0, *, wakes: bool = False) -> bytes:

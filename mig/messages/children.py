@@ -131,5 +131,12 @@ class ParentDeathSignal(Message, op="parent death signal", by="the keeper, and a
     sig: int
 
 
+@record(frozen=True, kw_only=True)
+class ParentExited(Message, op="parent exited", by="the home agent"):
+    """The parent of the guest's root has just exited. Each later ``pong`` repeats that."""
+
+    pid: int
+
+
 FROM_KEEPER = (AskPids, Processes, Probed, ParentDeathSignal)
-FROM_AGENT = (Pids, ChildSignal, Covered, Rescan)
+FROM_AGENT = (Pids, ChildSignal, Covered, Rescan, ParentExited)

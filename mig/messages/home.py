@@ -139,6 +139,8 @@ class Pong(Message, op="pong", by="the agent"):
     """As in the ``ping``."""
     realtime: int = 0
     """Home's wall clock in nanoseconds; 0 from an older agent."""
+    exited_parent: int | None = None
+    """The PID of the root's parent, once that has exited."""
 
 
 @record(frozen=True, kw_only=True)
@@ -391,6 +393,21 @@ class HoldNetwork(Message, op="hold network", by="the keeper", answered=(Network
     """Protocol, local endpoint and remote endpoint of each connection."""
     pids: list[int] | None = None
     """At home only: the guest's processes, which own the sockets."""
+
+
+@record(frozen=True, kw_only=True)
+class Packets(Message, op="packets", by="the agent"):
+    """The guest's packets at home."""
+
+    waiting: int = 0
+    """Bytes of kernel memory that home's queues hold, if there may be datagrams among them."""
+    carried: tuple[int, int] | None = None
+    """Bytes that home has put into the tunnel of the keeper's cell, and has taken from it; missing: there is none."""
+
+
+@record(frozen=True, kw_only=True)
+class AskPackets(Message, op="ask packets", by="the keeper", answered=(Packets,)):
+    """Count the guest's packets at home."""
 
 
 @record(frozen=True, kw_only=True)
@@ -876,7 +893,7 @@ NEWS = (
 )
 QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
-    AskEnds, AskRefused, AskBusy, Answer, PortsWanted, PortsUsed, Unsent,
+    AskEnds, AskRefused, AskBusy, Answer, PortsWanted, PortsUsed, Unsent, AskPackets,
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,

@@ -159,6 +159,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether the guest is checkpointed. Home then serves its files even when it runs at home, so that its changes can be undone."""
     keeps_sockets: bool | None = None
     """Whether home can store and resume a guest that has sockets of TCP or UDP."""
+    counts_packets: bool | None = None
+    """Whether home knows ``ask packets``."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
     leased: bool | None = None

@@ -109,6 +109,13 @@ class Missing(Message, op="missing", by="the pager"):
 
 
 @record(frozen=True, kw_only=True)
+class NoMemory(Message, op="no memory", by="the pager"):
+    """The pager begins or ceases to wait for memory in which to install a page."""
+
+    on: bool
+
+
+@record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the pager"):
     """All pages are installed, and the pager exits."""
 
@@ -158,5 +165,5 @@ class End(Message, op="end", by="the keeper"):
     """Stop the pager, because the guest has exited or will never run."""
 
 
-NEWS = (Restored, Forked, Missing, Whole, Guardians, Lost, Placed, All)
+NEWS = (Restored, Forked, Missing, NoMemory, Whole, Guardians, Lost, Placed, All)
 ORDERS = (Layout, Push, KnownWhole, LetGo, End)

@@ -66,7 +66,7 @@ class Offer(Message, op="offer part", by="the guest's agent"):
     relatives: list[int] = field(default_factory=list)
     """The other processes of the job, as far as the guest's agent knows them."""
     watches_parent: bool | None = None
-    """Whether the guest's agent answers ``parent death signal`` with ``orphaned``."""
+    """Whether the guest's agent sends ``orphaned``. An older one does so only after ``parent death signal``."""
 
 
 @record(frozen=True, kw_only=True)

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from mig import progress, timeouts
 from mig.errors import MigError, MoveFailed
-from mig.faults import Fault, reach
+from mig.faults import Fault, reach, run_step
 from mig.kernel import reserve
 from mig.migration import machine as m
 from mig.model import MoveResult
@@ -221,7 +221,7 @@ class Runner:
     async def _with_faults(self, step: m.Step) -> None:
         if step in _BEFORE:
             await reach(_BEFORE[step])
-        await self.actions.do(step)
+        await run_step(step.value, self.actions.do(step), self.cancel)
         if step in _AFTER:
             await reach(_AFTER[step])
 

@@ -88,7 +88,7 @@ class SourceBase:
         self.dumper: Dumper | None = None
         self.shared = SharedPrecopy()
         self._links = 0
-        self._takes_calls = False
+        self._takes_calls = self._is_raised = False
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
         self.sandbox = SandboxedSource()
@@ -420,6 +420,7 @@ class SourceBase:
 
         If the tree is in a transient state that CRIU cannot dump, thaw it and retry. Raises ``MoveFailed`` if that state persists.
         """
+        self._is_raised = True
         priority.group_high()
         limit = timeouts.BETWEEN()
         deadline = time.monotonic() + limit
@@ -584,6 +585,9 @@ class SourceBase:
         await self.carrier.close()
         home_locks.forget(self.flocks)
         await self.stop_dumper()
+        if self._is_raised:
+            self._is_raised = False
+            priority.group_ordinary()
         if self.img_fd >= 0:
             os.close(self.img_fd)
             self.img_fd = -1

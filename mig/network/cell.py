@@ -41,7 +41,8 @@ _UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
 """IFF_UP, IFF_MULTICAST and the loopback interface's index. Multicast is turned off, or the kernel would send packets of its own."""
 _HOME, _LOCAL = 100, 255
 """The routing tables for traffic to home and for local delivery."""
-_QUEUE = 30000
+QUEUE = 30000
+"""The number of packets that may wait in the TUN device."""
 _NO_CAP_NET_ADMIN = "omdiscd may not create networks there (CAP_NET_ADMIN)"
 _has_rules = False
 """Whether this process has found nf_tables to work."""
@@ -211,7 +212,7 @@ def has_loopback6(home: HomesNetwork) -> bool:
 def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     device = socket.if_nametoindex(name)
     yield _link(_LOOPBACK)
-    yield _link(device, _mtu(home), attribute(13, struct.pack("=I", _QUEUE)))
+    yield _link(device, _mtu(home), attribute(13, struct.pack("=I", QUEUE)))
     for a in home.addresses:
         yield _NEW_ADDRESS, REQUEST | ACK | CREATE, _address(_parsed(a), device)
     yield from (_route(prefix, source, device) for prefix, source in _routes(home).items())

@@ -73,12 +73,13 @@ class CellRules:
         t.make([t.table(), t.set("deaf", 1, (1,), (12,)), *chains, *put_back, deaf, dumb, *let_in])
         self.keep(home)
 
-    def deafen(self, on: bool) -> None:
+    def deafen(self, on: bool, *, udp: bool = True) -> None:
         """Block (``on``) or unblock all TCP and UDP packets of the cell, so that socket state cannot change after CRIU has read it.
 
-        TCP retransmits what is dropped. See ``still`` in :mod:`mig.network.rules` for why the sockets must not send either.
+        TCP retransmits what is dropped. See ``still`` in :mod:`mig.network.rules` for why the sockets must not send either. Without
+        ``udp``, only TCP is blocked.
         """
-        self._table.make(self._table.add("deaf", [nft.key(_TCP), nft.key(_UDP)]) if on else [self._table.empty("deaf")])
+        self._table.make(self._table.add("deaf", [nft.key(_TCP), *[nft.key(_UDP)] * udp]) if on else [self._table.empty("deaf")])
 
     def keep(self, home: HomesNetwork) -> None:
         """Update the local shortcuts to match the ports that home now reserves for the guest."""

@@ -20,7 +20,7 @@ Datagram = tuple[tuple[str, int], bytes]
 
 _MOST_DATA, _MOST_CONTROL = 1 << 16, 1024
 _UDP_GRO = 104
-_RCVBUFFORCE, _BUF_LOCK = 33, 72
+RCVBUFFORCE, BUF_LOCK = 33, 72
 _OVERHEAD = 2048
 """Upper bound of what the kernel charges for a datagram beyond twice its payload."""
 _POLL_S = 0.0005
@@ -82,13 +82,13 @@ def send_again(sender: tuple[str, int], to: tuple[str, int], data: bytes) -> Non
 @contextlib.contextmanager
 def _larger_buffer(s: socket.socket, needed: int) -> Iterator[None]:
     """Enlarge the receive buffer for a moment: the same datagrams may be charged more than they were the first time."""
-    size, locked = s.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF), s.getsockopt(socket.SOL_SOCKET, _BUF_LOCK)
-    s.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, (size + needed) // 2)  # the kernel doubles it
+    size, locked = s.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF), s.getsockopt(socket.SOL_SOCKET, BUF_LOCK)
+    s.setsockopt(socket.SOL_SOCKET, RCVBUFFORCE, (size + needed) // 2)  # the kernel doubles it
     try:
         yield
     finally:
-        s.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, size // 2)
-        s.setsockopt(socket.SOL_SOCKET, _BUF_LOCK, locked)
+        s.setsockopt(socket.SOL_SOCKET, RCVBUFFORCE, size // 2)
+        s.setsockopt(socket.SOL_SOCKET, BUF_LOCK, locked)
 
 
 def _reached_by(family: int, sender: str) -> str:

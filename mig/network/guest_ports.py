@@ -108,6 +108,7 @@ class GuestPorts:
     def on_exit(self) -> None:
         """Release the locks of the exited guest, and report the conflicts that are still open."""
         self._unlock()
+        self.kept.release({"udp": 0})
         self._report_shared(set())
         self._missing = {}
 
@@ -149,7 +150,7 @@ class GuestPorts:
         self.adjust()
         for port in {port for _, port in self.kept.lock(self._locks)} - self._refused:
             self._refused.add(port)
-            if self.held >> port & 1 and not _is_bound(port):  # the cell's kernel may have chosen it, unaware of an old connection here
+            if self.held >> port & 1 and not _is_bound("tcp", port):  # the cell's kernel may have chosen it, unaware of a connection here
                 continue
             what = f"it has bound TCP port {port}, and so has a program at home or another guest"
             self._doubt(f"{what}: the two did not exclude each other; run it at home (mosrun -h)")
@@ -163,6 +164,8 @@ class GuestPorts:
                 break
             if self.kept.have(place, self._bound):
                 del self._missing[place]
+            elif place[0] == "udp" and self.held >> place[2] & 1 and not _is_bound("udp", place[2]):
+                del self._missing[place]  # a connected socket has it here, which the cell's kernel could not know when it chose the port
             elif since is None:
                 self._missing[place] = time.monotonic()
             elif time.monotonic() > since + _CONFLICT_S:
@@ -182,10 +185,10 @@ class GuestPorts:
             self._lease.close()
 
 
-def _is_bound(port: int) -> bool:
-    """Return whether a TCP socket listens at ``port``, or (since Linux 6.8) is only bound to it."""
+def _is_bound(protocol: str, port: int) -> bool:
+    """Return whether an unconnected socket has ``port``. A TCP socket that does not listen is found only since Linux 6.8."""
     with contextlib.closing(PortUsage()) as census:
-        return any(place[2] == port for place in (*census.bound("tcp"), *census.only_bound()))
+        return any(place[2] == port for place in (*census.bound(protocol), *(census.only_bound() if protocol == "tcp" else ())))
 
 
 def _is_ours(address: str) -> bool:

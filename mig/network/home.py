@@ -20,12 +20,13 @@ from typing import Protocol
 from mig import losses, paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
-from mig.messages.home import PortsUsed, Stored
+from mig.messages.home import Packets, PortsUsed, Stored
 from mig.messages.migration import HomesNetwork, Taken
 from mig.model import ProcessFacts
 from mig.network import (
     addresses,
     datagrams,
+    drops,
     external_contact,
     home_names,
     oversized,
@@ -43,6 +44,7 @@ from mig.network.ports import Local, Question, about, transport
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
 from mig.network.rules import FAMILIES, Connection, conns, of_connection, of_port
 from mig.network.wiring import Wiring
+from mig.trust import links
 
 log = logging.getLogger(__name__)
 
@@ -113,6 +115,8 @@ class HomeNetwork:
         """The epoch of the guest's current cell."""
         self._offered = self._gated = False
         """Whether the next cell may have an earlier version of the lease, and whether the guest's sockets may exist in two places."""
+        self._is_returning = False
+        """Whether the guest's ports have been released for its restore at home."""
         self._reviewing: asyncio.TimerHandle | None = None
         self._tunnels: dict[int, int] = {}
         """The relay's connection number of each cell's tunnel, by epoch."""
@@ -131,6 +135,7 @@ class HomeNetwork:
         """The timer that retries opening the gate."""
         self._late: dict[int, _Late] = {}
         """The previous cells that still send the remaining data of connections that the guest had closed, by epoch."""
+        self._drops = drops.AtHome(owner.network_failed)
         self.left_behind = LeftBehind(owner.result_in_doubt)
 
     # -- making it -------------------------------------------------------------------------------------------------------------
@@ -230,6 +235,7 @@ class HomeNetwork:
         began = time.thread_time()
         try:
             self._check_policy()
+            self._drops.check_sends()
             if not self._gated:
                 self._ports.review(release=not self._offered, keep=self._epoch > 0)
                 self._sync()
@@ -251,8 +257,11 @@ class HomeNetwork:
                 self._sync()
 
     def on_exit(self) -> None:
-        """Release the ports that may be locks, before the guest's parent can start the next program."""
+        """Release the ports that may be locks, before the guest's parent can start the next program, and report dropped datagrams."""
         self._ports.on_exit()
+        self._drops.check_sends()
+        if self._wires is not None:
+            self._drops.check_queues(self._wires.guest, self._wires.wait)
 
     def wants(self, epoch: int, count: int) -> None:
         """Handle a cell's request for ``count`` ephemeral ports. The cell gets a reply even if no port is free."""
@@ -311,6 +320,7 @@ class HomeNetwork:
             asyncio.get_running_loop().remove_reader(self._wires.ask.sock)
             self._wires.close()
             self._wires = None
+        self._drops.close()
         self._ports.close()
 
     # -- while it moves --------------------------------------------------------------------------------------------------------
@@ -349,6 +359,13 @@ class HomeNetwork:
         self._own = self._trusted(own)
         self._wires.change(*self._connections(self._own))
 
+    def packets(self, epoch: int) -> Packets:
+        """Count the packets that wait for the guest, and those that have passed the tunnel of the cell of ``epoch``."""
+        if self._wires is None:
+            return Packets()
+        carried = links.carried(self._tunnels[epoch]) if epoch in self._tunnels else None
+        return Packets(waiting=self._wires.guest.waiting() + self._wires.wait.waiting(), carried=carried)
+
     def _trusted(self, reported: Iterable[Connection]) -> set[Connection]:
         """Filter the connections that a host reports, trusting only those that came from home or use one of the guest's ports."""
         leased = f"{self._ports.held:065536b}"[::-1]
@@ -383,7 +400,8 @@ class HomeNetwork:
     def make_room(self) -> None:
         """Release the reserved ports, so that the guest can bind them when it is restored at home."""
         if self._wires is not None:
-            ports = self._kept.ports("tcp")
+            ports, self._is_returning = self._kept.ports("tcp"), True
+            self._wires.change(*self._wires.table.add("gate", self._kept.keys()))  # first, or a packet would find its port closed
             self._wires.change(*self._wires.table.add("gate", [of_port(k.protocol, k.address[1]) for k in self._kept.free()]))
             if not self._epoch:  # it was stored: the packets of one restored socket must wait for the next
                 self._wires.change(*self._connections(self._own))
@@ -494,12 +512,17 @@ class HomeNetwork:
     def _open_gate(self, verdict: int) -> None:
         assert self._wires is not None
         self._cancel_opening()
-        self._gated = False
+        self._gated = self._is_returning = False
         self._wires.change(self._wires.table.empty("gate"))
         self._release(self._wires.wait, verdict)
         waiting, self._waiting = self._waiting, {}
         for packet in (p for some in waiting.values() for p in some):
             self._wires.ask.judge(packet, verdict)
+        self._drops.check_queues(self._wires.guest, self._wires.wait)
+
+    def warn(self, reason: str) -> None:
+        """Tell the guest's user of a network failure."""
+        self._owner.network_failed(reason)
 
     def _release(self, queue: Queue, verdict: int) -> None:
         """Release a queue, and make up for the datagrams that the kernel has dropped from it."""
@@ -536,8 +559,8 @@ class HomeNetwork:
 
     # -- lingering -------------------------------------------------------------------------------------------------------------
 
-    def let_finish(self, closed: Iterable[Connection], unsent: int) -> None:
-        """Keep routing the ``closed`` connections to the cell that the guest is leaving, which must still send ``unsent`` bytes."""
+    def let_finish(self, closed: Iterable[Connection], unsent: int | None) -> None:
+        """Keep routing the ``closed`` connections to the cell that the guest is leaving, which has ``unsent`` bytes (None: unknown)."""
         if self._wires is None or not self._epoch:
             return
         table = self._wires.table
@@ -603,6 +626,9 @@ class HomeNetwork:
         """Handle the keeper's reply: the guest has bound the port at address ``bound``, or, if that is "", home's kernel refuses the
         packets.
         """
+        if bound and self._is_returning:  # a reservation would be in CRIU's way
+            log.info("the packets for %s port %d wait for the restore", question.protocol.upper(), question.local[1])
+            return
         packets = self._waiting.pop(question, [])
         if self._wires is None or not packets:
             return

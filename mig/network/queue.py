@@ -6,12 +6,13 @@ import contextlib
 import errno
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from mig.kernel.netlink import ACK, NETFILTER, REQUEST, Netlink, attribute, attributes, number, packed
 from mig.network import nft
+from mig.network.sockets import Memory
 
 _SUBSYSTEM = 3 << 8
 _PACKET, _VERDICT, _CONFIG, _VERDICT_BATCH = (_SUBSYSTEM | n for n in range(4))
@@ -112,11 +113,22 @@ class Queue:
 
     def _dropped(self, seen: list[Packet]) -> list[Packet]:
         """Return those of ``seen`` that are older than all that the kernel still holds."""
+        return [p for count, _, newest in self._counters() for p in seen if (newest - p.id) % (1 << 32) >= count]
+
+    def overflow(self) -> int:
+        """Return how many packets the kernel has dropped because the queue for datagrams, or the socket's buffer, was full."""
+        return sum(dropped for _, dropped, _ in self._counters())
+
+    def waiting(self) -> int:
+        """Return the bytes that the kernel charges for all unread packets, or 0 if the queue for datagrams is empty."""
+        return Memory.of(self.sock).unread if any(count for count, _, _ in self._counters()) else 0
+
+    def _counters(self) -> Iterator[tuple[int, int, int]]:
+        """Yield the length, the overflow and the newest id of the queue for datagrams, if the kernel lists it."""
         for line in Path("/proc/thread-self/net/netfilter/nfnetlink_queue").read_bytes().splitlines():
-            queue, _, count, _, _, _, _, newest, *_ = map(int, line.split())
+            queue, _, count, _, _, queue_full, buffer_full, newest, *_ = map(int, line.split())
             if queue == self.datagrams:
-                return [p for p in seen if (newest - p.id) % (1 << 32) >= count]
-        return []
+                yield count, queue_full + buffer_full, newest
 
     def _send_verdict(self, kind: int, queue: int, verdict: int, packet: int) -> None:
         self.sock.sendall(packed([(kind, REQUEST, _body(queue, attribute(2, struct.pack(">II", verdict, packet))))]))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
-import select
 import socket
 import struct
 import time
@@ -18,7 +17,7 @@ from mig import timeouts
 from mig.kernel import libc, netlink
 from mig.network.datagrams import checksum, ip_header
 from mig.network.rules import CRIU
-from mig.network.sockets import CLOSE, REPAIR, REPAIR_OFF, Inet, last_peer, plain_address, unread
+from mig.network.sockets import CLOSE, REPAIR, REPAIR_OFF, Inet, has_error, last_peer, plain_address, unread
 
 _TCP = socket.IPPROTO_TCP
 _QUEUE, _SEQUENCE, _ZEROCOPY_RECEIVE, _INQ = 20, 21, 35, 36
@@ -30,13 +29,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def note(its: Iterable[Inet]) -> None:
     """Set :attr:`Inet.was_reset` of a frozen tree's sockets, before CRIU works on them.  Reading ``SO_ERROR`` would clear the error."""
     for s in its:
-        s.was_reset = s.protocol == "tcp" and s.state == CLOSE and _has_error(s.sock) and not _has_fin(s.sock)
-
-
-def _has_error(s: socket.socket) -> bool:
-    poll = select.poll()
-    poll.register(s, 0)
-    return any(events & select.POLLERR for _, events in poll.poll(0))
+        s.was_reset = s.protocol == "tcp" and s.state == CLOSE and has_error(s.sock) and not _has_fin(s.sock)
 
 
 def _has_fin(s: socket.socket) -> bool:
@@ -75,7 +68,7 @@ def repeat(s: socket.socket, pid: int) -> None:
     s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
     _send_reset(pid, plain_address(peer), plain_address(s.getsockname()), size)
     deadline = time.monotonic() + timeouts.BETWEEN()
-    while not _has_error(s):
+    while not has_error(s):
         if time.monotonic() > deadline:
             raise OSError(errno.ETIMEDOUT, f"the reset of its connection to {peer[0]} did not reach it again")
         time.sleep(_POLL_S)

@@ -244,7 +244,8 @@ def _arriving(t: Table, n: Numbers) -> list[Message]:
     made = [t.chain(f"about{f.name}") for f in FAMILIES]
     made += [rule for f in FAMILIES for rule in _errors(t, f)]
     made += [t.chain("into", INPUT, AFTER_FIREWALLS), t.chain("rest", INPUT, AFTER_FIREWALLS + 1)]
-    made += [t.rule("into", meta(L4PROTO), compare(EQ, f.icmp), verdict(GOTO, f"about{f.name}")) for f in FAMILIES]
+    not_ours = meta(MARK), compare(NE, CRIU.to_bytes(4, "little"))
+    made += [t.rule("into", meta(L4PROTO), compare(EQ, f.icmp), *not_ours, verdict(GOTO, f"about{f.name}")) for f in FAMILIES]
     to_guest, to = verdict(GOTO, "guest"), payload(TRANSPORT, 2, 2)
     for chain in ("into", "rest"):  # a packet that has waited in a queue repeats only its own chain, so the second has all of the first
         made += [
@@ -292,6 +293,7 @@ def _errors(t: Table, f: Family) -> list[Message]:
         ),
         t.rule(chain, protocol, local, among("ports"), verdict(GOTO, "guest")),
         t.rule(chain, payload(TRANSPORT, ports, 2), among("own"), verdict(GOTO, "guest")),
+        t.rule(chain, protocol, compare(EQ, _UDP), local, among("gate"), verdict(GOTO, "wait")),  # the guest is frozen at home
     ]  # fmt: skip
 
 
@@ -328,6 +330,8 @@ def _leaving(t: Table, n: Numbers) -> list[Message]:
     made += [
         t.rule("said", meta(L4PROTO), compare(NE, _TCP), compare(NE, _UDP), drop),
         t.rule("said", *_port(source=True), among("ports"), accept),
+        # A guest that has left home runs before its ports are reserved.
+        t.rule("said", meta(L4PROTO), compare(EQ, _UDP), *_port(source=True), among("gate"), accept),
         t.rule("said", meta(L4PROTO), compare(EQ, _UDP), payload(TRANSPORT, 0, 2), among("own"), remember("spoken")),
         t.rule("said", payload(TRANSPORT, 0, 2), among("own"), accept),
         t.rule("said", *_not_first(), drop),

@@ -11,7 +11,7 @@ from mig import losses
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from mig.model import Mapped
-from mig.network import datagrams, options, resets
+from mig.network import datagrams, options, pending_errors, resets
 from mig.network.datagrams import Datagram
 from mig.network.options import Option
 from mig.network.sockets import ESTABLISHED, REPAIR, Inet, Memory
@@ -31,10 +31,14 @@ class Rest(Mapped):
     """Whether the connection was reset, and its program has not seen the error yet."""
     warning: str = ""
     """In a checkpoint: what the user is told if the socket is restored from it."""
+    error: int = 0
+    """The errno that is pending on a UDP socket."""
+    backlog: int | None = None
+    """As :attr:`Inet.backlog`."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
-    """Collect the extra state of a frozen guest's sockets, removing their unread datagrams. Most sockets have none and are omitted."""
+    """Collect the extra state of a frozen guest's sockets, removing their unread datagrams and errors. Those with none are omitted."""
     unusual = options.ChangedOptions(options.FORGOTTEN)
     numbers: dict[int, int] = {}
     found = []
@@ -42,25 +46,28 @@ def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
         if s.pid not in numbers:
             with contextlib.suppress(ProcessLookupError):
                 numbers[s.pid] = procfs.status(s.pid).nspid[-1]
-        rest = Rest(numbers.get(s.pid, 0), s.fd, unusual.of(s))
+        rest = Rest(numbers.get(s.pid, 0), s.fd, unusual.of(s), backlog=s.backlog)
         if s.protocol == "udp":
+            rest.error = s.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             rest.unread = datagrams.take(s.sock)
         else:
             rest.sending = s.state == ESTABLISHED and Memory.of(s.sock).unsent > 0
             rest.reset = s.was_reset
-        if rest.options or rest.unread or rest.sending or rest.reset:
+        if rest.options or rest.unread or rest.sending or rest.reset or rest.error or rest.backlog is not None:
             found.append((s, rest))
     return found
 
 
 def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
-    """Put the removed datagrams back, because the guest resumes with its original sockets."""
+    """Put the removed datagrams and errors back, because the guest resumes with its original sockets."""
     for s, r in rests:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
             options.put(s.sock, r.options, options.CHANGED_BY_READS)
+            pending_errors.put(s.sock, r.error, s.pid)
         except OSError as e:  # the rollback has to continue
-            what = f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})"
+            lost = "unread datagrams or errors" if r.error else "unread datagrams"
+            what = f"process {r.pid} lost the {lost} of descriptor {r.fd} in a move that failed ({e.strerror or e})"
             losses.report(f"{what}, and runs on without them")
 
 
@@ -76,6 +83,7 @@ def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
             with socket.socket(fileno=libc.pidfd_getfd(pids[r.pid], r.fd)) as s:
                 options.put(s, r.options, options.FORGOTTEN)
                 datagrams.put(s, r.unread, pids[r.pid])
+                pending_errors.put(s, r.error, pids[r.pid])
                 if r.sending:
                     _probe(s)
                 if r.reset:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import select
 import socket
 import struct
 import termios
@@ -18,8 +19,10 @@ from mig.os_errors import shortage
 ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING = range(1, 12)
 REPAIR, REPAIR_OFF = 19, -1
 """The TCP_REPAIR socket option, and the value that leaves repair mode without sending a window probe."""
+RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
+"""The level and number of IP_RECVERR and IPV6_RECVERR."""
 _SO_PEERNAME, _SO_PROTOCOL, _SO_MEMINFO = 28, 38, 55
-_MEMORY = struct.Struct("=I16xII")
+_MEMORY = struct.Struct("=I16xII4xI")
 _MAPPED = "::ffff:"
 _BY_FAMILY, _DESTROY = 20, 21
 _CLOSING_STATES = 1 << FIN_WAIT1 | 1 << LAST_ACK | 1 << CLOSING
@@ -38,6 +41,8 @@ class Memory(NamedTuple):
     """For TCP, the bytes that are not acknowledged yet."""
     attached: int
     """Bytes used by filters, keys, multicast memberships and the like."""
+    drops: int
+    """The number of packets that the socket has dropped."""
 
     @classmethod
     def of(cls, s: socket.socket) -> Memory:
@@ -55,6 +60,8 @@ class Inet:
     """The socket's TCP connection; None if it is unconnected or UDP, which is matched by port."""
     was_reset = False
     """Whether the connection has a reset that its program has not seen (:mod:`mig.network.resets`)."""
+    backlog: int | None = None
+    """For a UDP socket that keeps up: its unread bytes that are due to moves (:mod:`mig.network.receive_buffers`)."""
     _was: object = None
 
     def __init__(self, sock: socket.socket, protocol: str, pid: int, fd: int) -> None:
@@ -100,6 +107,13 @@ class Inet:
 def unread(s: socket.socket) -> int:
     """Bytes that a read would return."""
     return int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
+
+
+def has_error(s: socket.socket) -> bool:
+    """Return whether a socket has a pending error, or entries in its error queue. Unlike ``SO_ERROR``, this clears nothing."""
+    poll = select.poll()
+    poll.register(s, 0)
+    return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
 def last_peer(s: socket.socket) -> tuple[str, int] | None:

@@ -1,4 +1,4 @@
-"""States of a frozen tree's TCP sockets that CRIU would refuse or lose data in.  They usually pass, so the freeze is retried."""
+"""States of a frozen tree's sockets that CRIU would refuse or lose data in.  They usually pass, so the freeze is retried."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import socket
 from collections.abc import Collection
 
 from mig.kernel import netlink
-from mig.network import internal, resets, sockets
+from mig.network import internal, pending_errors, resets, sockets
 from mig.network.rules import Connection
 from mig.network.sockets import CLOSING, ESTABLISHED, FIN_WAIT1, FIN_WAIT2, LAST_ACK, LISTEN, Inet, Memory
 
@@ -21,6 +21,8 @@ def not_now(its: Collection[Inet]) -> str:
     for s in its:
         if s.state == LISTEN and sockets.unaccepted(s.sock):
             return f"a connection to port {s.local[1]} that it has not accepted yet"
+        if s.protocol == "udp" and pending_errors.is_stuck(s):
+            return f"an error at UDP port {s.local[1]} that it has not read yet"
     for s, events in _readable(its):
         if events & select.POLLPRI or _is_before_mark(s.sock):
             return f"urgent data (MSG_OOB) from {s.peer} that it has not read yet"

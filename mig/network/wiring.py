@@ -16,6 +16,7 @@ from mig.kernel.netlink import Message
 from mig.network import external_contact, large_segments, nft, rejects, rules
 from mig.network.queue import Queue, way_in
 from mig.network.sender import Sender
+from mig.network.sockets import RECVERR
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ class Wiring:
             for raw in self._raw:
                 raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER)
                 raw.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+                raw.setsockopt(*RECVERR[raw.family], 1)  # else a send succeeds although the interface's queue drops the packet
             self.route_again(True)
             self.large: list[socket.socket] = []
             try:

@@ -120,7 +120,7 @@ def start_steering() -> None:
 
 
 def _steer(cursor: int, lock: int) -> None:
-    priority.high()  # of this thread only
+    priority.high()
     fcntl.lockf(lock, fcntl.LOCK_EX)  # unlike flock, not inherited by children
     version, table, held, highest, wanted = None, _Table(), [], 0, 0
     while True:

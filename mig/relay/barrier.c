@@ -12,7 +12,7 @@
 
 /* In the order in which they must be polled: the server sets DIRTY before it reads the events. */
 enum { EVENTS, DIRTY, MOUNTS, CONTROL, POLLED };
-enum { TIMEOUT_MS = 70000 }; /* for a stalled server: longer than a host may cache anything (CacheTimeouts in mig/homefs/node.py) */
+enum { TIMEOUT_MS = 70000 }; /* for a stalled server: longer than a host may cache anything (tests/unit/relay/test_barrier_timeout.py) */
 
 static const uint64_t HURRY = UINT64_MAX;
 static int server = -1;

@@ -15,6 +15,7 @@
 #include "relay.h"
 #include "behind.h"
 #include "fuse.h"
+#include <errno.h>
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <stdlib.h>
@@ -23,7 +24,7 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { SYNC = 4097, RETURN_LOCKS = 4098 };
-enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32 }; /* in the last two bytes of a request's header */
+enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512 }; /* in the last two bytes of a request's header */
 enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 #define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
@@ -52,6 +53,7 @@ union body {
 	struct fuse_getattr_in get;
 	struct fuse_lk_in lock;
 	struct fuse_setattr_in attr;
+	struct fuse_copy_file_range_in copy;
 };
 
 static struct cache *mount;    /* identifies the connections of the mount; NULL: write-behind is off */
@@ -248,8 +250,16 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
 		return defer_attributes(c, in, &b->attr, message);
-	case FUSE_FLUSH:
-		return find(in->nodeid, b->handle) && (may_unlock ? defer(c, in, message, in->len) : fuse_reply(c->plain, in->unique, 0, NULL, 0));
+	case FUSE_COPY_FILE_RANGE: /* upon this error the kernel reads and writes, which needs no round trip */
+		return cache_has_contents(mount, in->nodeid, b->handle) && find(b->copy.nodeid_out, b->copy.fh_out) &&
+		       fuse_reply(c->plain, in->unique, EOPNOTSUPP, NULL, 0);
+	case FUSE_GETXATTR: case FUSE_LISTXATTR:
+		return xattrs_answer(c, in, message + sizeof *in);
+	case FUSE_FLUSH: /* without locks it only reports a failed write-back, which ends the epoch; so a recall does not matter */
+		if (may_unlock)
+			return find(in->nodeid, b->handle) && defer(c, in, message, in->len);
+		d = &handles[b->handle % HANDLES];
+		return d->handle == b->handle && d->node == in->nodeid && d->epoch == epoch && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
 		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, may_unlock || d->is_writable ? in->len : 0);
 	case FUSE_SETLK: case FUSE_SETLKW:
@@ -296,6 +306,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 			      fuse_only_reads(in->opcode, b->open.flags)};
 	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
+	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
+		fuse_add_flag(message, WANTS_NEIGHBOURS);
 	own_writes_request(in, b, !is_busy(NULL));
 	requests = r;
 	if (in->uid && wants_delegation(r, b))
@@ -386,6 +398,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		confirm(r->confirms);
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
+		if (out.unique & CACHEABLE && (r->opcode == FUSE_GETXATTR || r->opcode == FUSE_LISTXATTR))
+			n = xattrs_take(unique, message, n);
 		own_writes_reply(unique, message + sizeof out, n - sizeof out);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
 		if (!locks_reply(unique, is_delegated) && is_delegated)

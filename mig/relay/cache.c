@@ -7,7 +7,7 @@
  * A directory's listing (mig/homefs/coherence/listings.py) shows that all other names are missing. It outlasts the guest's own changes: a
  * name is added when the request that makes it is sent, and removed when its UNLINK or RMDIR has succeeded.
  *
- * Each node has a generation. The notification pump increments it in shared memory for each invalidation from home, and this file does so
+ * Each node has a generation. The notification pump raises it in shared memory for each invalidation from home, and this file does so
  * for each request that may change the node. A reply is valid while the generation is what it was when its request was sent.
  *
  * An open that is answered here gets a local file handle, of which home knows nothing. Home opens the file (PIN) before any other request
@@ -17,6 +17,7 @@
 #include "fuse.h"
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/fuse.h>
 #include <stdatomic.h>
 #include <stdlib.h>
@@ -25,7 +26,7 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
+enum { PIN = 4096 };
 enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 #define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
@@ -35,7 +36,7 @@ enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only
 
 struct shared {
 	uint64_t mount; /* identifies the cache for the mount's other connections */
-	_Atomic uint32_t generations[GENERATIONS], total;
+	_Atomic uint32_t generations[GENERATIONS], total; /* the number of each node's last invalidation, and of the last of all */
 };
 
 /* A request that awaits its reply, and then, if that is cacheable, an entry of the cache. */
@@ -48,6 +49,7 @@ struct entry {
 	long sent_at;
 	int is_cacheable;         /* only then it has a body */
 	int error, is_leased;
+	uint32_t last_invalidation; /* when it was sent */
 	unsigned char body[];
 };
 
@@ -129,6 +131,12 @@ uint32_t cache_all_invalidations(const struct cache *k)
 uint32_t cache_generation(const struct cache *k, uint64_t node)
 {
 	return cache_invalidations(k, node) + k->generations[node % GENERATIONS] + k->drops;
+}
+
+void cache_copy_generations(const struct cache *k, uint32_t to[GENERATIONS])
+{
+	for (int i = 0; i < GENERATIONS; i++)
+		to[i] = atomic_load_explicit(&k->shared->generations[i], memory_order_relaxed) + k->generations[i] + k->drops;
 }
 
 static struct entry **slot(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
@@ -272,13 +280,19 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	return 1;
 }
 
+int cache_has_contents(const struct cache *k, uint64_t node, uint64_t handle)
+{
+	const struct small_file *f = k->small[handle % SMALL_FILES];
+	return f && f->handle == handle && f->node == node && f->generation == cache_generation(k, node);
+}
+
 /* Answer a READ from the contents that came with the OPEN, if possible. */
 static int read_small(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
 {
 	struct fuse_read_in r;
 	memcpy(&r, body, sizeof r);
 	struct small_file *f = c->cache->small[r.fh % SMALL_FILES];
-	if (!f || f->handle != r.fh || f->node != in->nodeid || f->generation != cache_generation(c->cache, f->node) || r.offset >= f->size)
+	if (!cache_has_contents(c->cache, in->nodeid, r.fh) || r.offset >= f->size)
 		return 0;
 	return fuse_reply(c->plain, in->unique, 0, f->data + r.offset, r.size < f->size - r.offset ? r.size : f->size - r.offset);
 }
@@ -371,12 +385,12 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	if (changes[0])
 		update_listing(k, &in, body, size, first);
 	struct listing *unlinks = in.opcode == FUSE_UNLINK || in.opcode == FUSE_RMDIR ? listing_of(k, in.nodeid) : NULL;
-	if (cacheable || changes[0] || unlinks || is_readdir) {
+	if (cacheable || changes[0] || unlinks || is_readdir || in.opcode == FUSE_LOOKUP) {
 		struct entry *e = malloc(sizeof *e + (cacheable ? size : 0));
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */
 		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body, size) : first, unlinks ? unlinks->serial : 0,
-				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0, 0};
+				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0, 0, k->shared->total};
 		memcpy(e->body, body, cacheable ? size : 0);
 		k->waiting = e;
 	}
@@ -386,6 +400,23 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 		if ((!o->pinned && o->in.nodeid == in.nodeid && !releases(in.opcode)) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
 	return n;
+}
+
+/* Count the timeouts of the entries in a reply from its request on, and end them if an invalidation of their node has come since. The
+ * kernel would start them now, and has ignored the invalidation if it lacks the node (mig/homefs/coherence/late_replies.py). */
+static void shorten_entries(const struct cache *k, const struct entry *e, unsigned char *body, size_t size)
+{
+	struct fuse_direntplus d = {0};
+	size_t length = e->in.opcode == FUSE_READDIRPLUS ? FUSE_NAME_OFFSET_DIRENTPLUS : sizeof d.entry_out;
+	long age = now_ms() - e->sent_at;
+	for (size_t at = 0; at + length <= size; at += FUSE_DIRENTPLUS_SIZE(&d)) {
+		memcpy(&d, body + at, length);
+		uint32_t since = cache_invalidations(k, d.entry_out.nodeid) - e->last_invalidation;
+		long ms = since && since <= k->shared->total - e->last_invalidation ? LONG_MAX : age;
+		fuse_shorten(&d.entry_out.entry_valid, &d.entry_out.entry_valid_nsec, ms);
+		fuse_shorten(&d.entry_out.attr_valid, &d.entry_out.attr_valid_nsec, ms);
+		memcpy(body + at, &d.entry_out, sizeof d.entry_out);
+	}
 }
 
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
@@ -414,6 +445,8 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	} else if (marks & CACHEABLE && (e->in.opcode == FUSE_READDIR || e->in.opcode == FUSE_READDIRPLUS)) {
 		keep_end(k, e, message + sizeof out, n - sizeof out);
 	}
+	if (fuse_returns_entries(e->in.opcode))
+		shorten_entries(k, e, message + sizeof out, n - sizeof out);
 	int is_open = opens(e->in.opcode) && !out.error && n >= sizeof out + sizeof opened;
 	if (is_open) {
 		memcpy(&opened, message + sizeof out, sizeof opened);

@@ -55,6 +55,23 @@ int fuse_only_reads(uint32_t opcode, uint32_t flags)
 	return 0;
 }
 
+int fuse_returns_entries(uint32_t opcode)
+{
+	switch (opcode) {
+	case FUSE_LOOKUP: case FUSE_CREATE: case FUSE_MKDIR: case FUSE_MKNOD: case FUSE_SYMLINK: case FUSE_LINK: case FUSE_READDIRPLUS:
+		return 1;
+	}
+	return 0;
+}
+
+int fuse_shorten(uint64_t *seconds, uint32_t *nanoseconds, long ms)
+{
+	long left = (long)(uint16_t)*seconds * 1000 + *nanoseconds / 1000000 - ms;
+	left = left > 0 ? left : 0;
+	*seconds = left / 1000, *nanoseconds = left % 1000 * 1000000;
+	return left > 0;
+}
+
 uint32_t fuse_hash(const struct fuse_in_header *in, const unsigned char *body)
 {
 	uint64_t hash = in->nodeid * 0x9e3779b97f4a7c15;

@@ -19,6 +19,12 @@ int fuse_is_quick(uint32_t opcode, uint32_t flags);
 /* Return whether a request changes no name, contents or attributes other than the atime. flags: as above. */
 int fuse_only_reads(uint32_t opcode, uint32_t flags);
 
+/* Return whether the reply to a request begins with a struct fuse_entry_out, or is a list of them. */
+int fuse_returns_entries(uint32_t opcode);
+
+/* Subtract from a timeout, down to zero. Returns 0 if nothing is left. */
+int fuse_shorten(uint64_t *seconds, uint32_t *nanoseconds, long ms);
+
 /* Hash or compare requests, apart from their unique numbers and processes. */
 struct fuse_in_header;
 uint32_t fuse_hash(const struct fuse_in_header *in, const unsigned char *body);

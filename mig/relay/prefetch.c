@@ -159,21 +159,13 @@ static uint32_t generation(const struct conn *c, const struct step *s)
 	return changes + cache_generation(c->cache, s->in.nodeid) + cache_generation(c->cache, s->child) + reads[s->child % NODES];
 }
 
-/* Subtract from a timeout. Returns 0 if nothing is left. */
-static int shorten(uint64_t *seconds, uint32_t *nanoseconds, long ms)
-{
-	long left = (long)(uint16_t)*seconds * 1000 + *nanoseconds / 1000000 - ms;
-	*seconds = left / 1000, *nanoseconds = left % 1000 * 1000000;
-	return left > 0;
-}
-
 /* Copy the prefetched entry of s with what is left of its timeouts. Returns 0 if there is no valid one. */
 static int valid_entry(const struct conn *c, const struct step *s, struct fuse_entry_out *e)
 {
 	long age = now_ms() - s->slot->sent_at + 1;
 	*e = s->slot->entry;
 	return e->nodeid && e->nodeid == s->child && s->slot->generation == generation(c, s) &&
-	       shorten(&e->entry_valid, &e->entry_valid_nsec, age) && shorten(&e->attr_valid, &e->attr_valid_nsec, age);
+	       fuse_shorten(&e->entry_valid, &e->entry_valid_nsec, age) && fuse_shorten(&e->attr_valid, &e->attr_valid_nsec, age);
 }
 
 static int answer(struct conn *c, uint64_t unique, struct step *s)

@@ -14,6 +14,7 @@
  *   'T', 'N'  Likewise for IP packets, from a TUN device (one descriptor) or from a netfilter queue. A queue comes with raw sockets for
  *             outgoing IPv4 and IPv6 (three descriptors) and optionally a packet socket (a fourth). See tunnel.c.
  *   'P', 'R'  Pause or resume a packet tunnel. The descriptor is an eventfd that is signaled on completion.
+ *   'Q'       Write that tunnel's byte counts (carried in struct conn) to the descriptor. Nothing is written if it has ended.
  *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
@@ -27,7 +28,7 @@
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
  * connections end with their owner, because no other process has the mount or the guest.
  *
- * The only messages from the relay to the owner are reports of forwarded packets (tunnel.c).
+ * The only messages from the relay to the owner are reports of forwarded packets, and of datagrams that were not sent (tunnel.c).
  *
  * The relay runs without privileges (confine.c). It has no policy and checks no names: certificates only carry keys, and the owner knows
  * whose they are (mig.trust.store).
@@ -304,6 +305,13 @@ static int handle_command(void)
 	}
 	if (order.what == 'P' || order.what == 'R') {
 		pause_packets(find_conn(order.number), order.what == 'P', fds[0]);
+		return 1;
+	}
+	if (order.what == 'Q') {
+		struct conn *c = find_conn(order.number);
+		if (c && write(fds[0], c->carried, sizeof c->carried) < 0)
+			perror("relay: counts");
+		close(fds[0]);
 		return 1;
 	}
 	if (order.what == 'I') {

@@ -37,11 +37,13 @@ struct conn {
 	int fuse, down;           /* the kind of plain (0: socket, FUSE, TUN, QUEUE), and the eventfd signaled when FUSE ends */
 	int raw[3], ways;         /* QUEUE: the sockets for outgoing IPv4, IPv6 and large segments, and their number */
 	int paused;               /* TUN, QUEUE: see tunnel.c */
+	uint64_t carried[2];      /* TUN, QUEUE: bytes of the packets that were read for the peer, and of the peer's that were passed on */
 	uint16_t queue, mtu;
 	struct forwarded {        /* QUEUE: state of the main queue, and of the datagram queue on the same socket */
 		uint32_t taken, undropped; /* the id of the last packet that was read there; how many were read and not reported yet */
 		uint16_t queue;
 	} forwarded[2];
+	int has_reported[2];      /* QUEUE: whether the owner has heard of a datagram that was refused, and of one that found no room */
 	int alone;                /* TUN: packets come one at a time */
 	int is_held;              /* packets or an offload's frames wait for the guest's output (output_order.c) */
 	SSL *ssl;
@@ -168,11 +170,15 @@ void release_order_exempt(struct conn *c, int fd); /* never hold c, which may be
 void release_order_stop(const struct conn *c);     /* the connection is dead */
 
 /* cache.c */
+enum { GENERATIONS = 1 << 14 };            /* also in mig/homefs/protocol.py */
+enum { MISSING_MS = 3000 };                /* how long a cached reply other than an open is repeated; MISSING_S there */
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
+void cache_copy_generations(const struct cache *k, uint32_t to[GENERATIONS]); /* cache_generation of all nodes */
+int cache_has_contents(const struct cache *k, uint64_t node, uint64_t handle); /* they came with its OPEN */
 int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body); /* a reply to this LOOKUP, ACCESS or OPEN */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
@@ -193,6 +199,11 @@ void listing_add(struct listing *l, uint64_t key);            /* clears the list
 void listing_add_all(struct listing *l, const unsigned char *names, size_t size); /* each ends with a zero byte */
 void listing_remove(struct listing *l, uint64_t key);
 void listing_clear(struct listing *l);
+
+/* xattrs.c */
+int xattrs_answer(struct conn *c, const struct fuse_in_header *in, const unsigned char *body); /* a GETXATTR or LISTXATTR, if possible */
+int xattrs_await(struct conn *c, const struct fuse_in_header *in, const unsigned char *body);  /* whether its reply may bring other nodes */
+size_t xattrs_take(uint64_t unique, unsigned char *message, size_t n); /* removes those from a reply; returns the new length */
 
 /* own_writes.c */
 struct fuse_write_in;

@@ -158,7 +158,7 @@ void tunnel_report(struct conn *c, uint32_t least)
 	report(c, &c->forwarded[1], least);
 }
 
-static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
+static void icmp_error(struct conn *c, const unsigned char *packet, const struct heads *h, size_t mtu);
 
 /* Convert a queued packet to the TUN format. An unverified checksum is left for the cell to verify. */
 static size_t to_tun_format(struct conn *c, unsigned char *to, const unsigned char *packet, size_t size, uint32_t info)
@@ -168,8 +168,9 @@ static size_t to_tun_format(struct conn *c, unsigned char *to, const unsigned ch
 	if (!look(packet, size, &at))
 		return 0;
 	if (at.size != size) {
+		/* A connection that was made on home's loopback has larger segments than the queue gives whole, and would repeat them for ever. */
 		if (size > QUEUED && at.data && !(info & NFQA_SKB_GSO))
-			too_large(c, packet, &at);
+			icmp_error(c, packet, &at, QUEUED);
 		return 0;
 	}
 	if (at.l4 && info & (NFQA_SKB_CSUMNOTREADY | NFQA_SKB_GSO))
@@ -243,7 +244,10 @@ static ssize_t read_queue(struct conn *c, unsigned char *to, size_t room)
 
 ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room)
 {
-	return c->fuse == TUN ? read_tun(c, to, room) : read_queue(c, to, room);
+	ssize_t n = c->fuse == TUN ? read_tun(c, to, room) : read_queue(c, to, room);
+	if (n > 0)
+		c->carried[0] += n;
+	return n;
 }
 
 /* -- out at home -------------------------------------------------------------------------------------------------------------- */
@@ -252,7 +256,7 @@ ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room)
 static struct out {
 	struct mmsghdr m[SEGMENTS];
 	struct iovec v[SEGMENTS][2];
-	union {
+	union address {
 		struct sockaddr_in v4;
 		struct sockaddr_in6 v6;
 	} to[SEGMENTS];
@@ -261,13 +265,102 @@ static struct out {
 	int n;
 } out[2];
 
+static void put_number(unsigned char *p, size_t n)
+{
+	p[0] = n >> 8, p[1] = n;
+}
+
+static void put_checksum(unsigned char *at, uint32_t s, int udp)
+{
+	uint16_t check = ~s;
+	if (!check && udp)
+		check = 0xffff;
+	memcpy(at, &check, 2);
+}
+
+/* Send an ICMP error to the sender of a packet, which is at home: "too big" for this mtu, or "administratively prohibited" if it is 0. */
+static void icmp_error(struct conn *c, const unsigned char *packet, const struct heads *h, size_t mtu)
+{
+	unsigned char p[HEADS] = {0};
+	size_t head = h->v6 ? 40 : 20, from = h->v6 ? 8 : 12, address = h->v6 ? 16 : 4, size = 8 + h->l4 + (mtu ? 20 : 8);
+	unsigned char *icmp = p + head;
+	struct heads mine = {.v6 = h->v6, .protocol = h->v6 ? IPPROTO_ICMPV6 : IPPROTO_ICMP};
+	union address to = {.v6.sin6_family = h->v6 ? AF_INET6 : AF_INET};
+	if (h->v6) {
+		p[0] = 0x60, p[6] = mine.protocol, p[7] = 64, icmp[0] = mtu ? 2 : 1, icmp[1] = mtu ? 0 : 1;
+		put_number(p + 4, size);
+	} else {
+		p[0] = 0x45, p[9] = mine.protocol, p[8] = 64, icmp[0] = 3, icmp[1] = mtu ? 4 : 13;
+		put_number(p + 2, head + size);
+	}
+	memcpy(p + from, packet + from + (mtu ? address : 0), address);
+	memcpy(p + from + address, packet + from, address);
+	memcpy(h->v6 ? (void *)&to.v6.sin6_addr : &to.v4.sin_addr, packet + from, address);
+	put_number(icmp + 6, mtu);
+	memcpy(icmp + 8, packet, size - 8);
+	put_checksum(icmp + 2, sum(icmp, size, h->v6 ? pseudo(p, &mine, size) : 0), 0);
+	sendto(c->raw[h->v6], p, head + size, MSG_DONTWAIT, (struct sockaddr *)&to, sizeof to);
+}
+
+/* Return whether the data ends in what may be ciphertext: many different bytes, which are not all ASCII. */
+static int is_encrypted(const unsigned char *p, size_t n)
+{
+	unsigned char seen[256] = {0}, bits = 0;
+	size_t different = 0;
+	for (size_t i = n > 32 ? n - 32 : 0; i < n; i++)
+		different += !seen[p[i]]++, bits |= p[i];
+	return different >= 13 && bits & 0x80;
+}
+
+/* Return whether a datagram's sender waits for an answer, as far as its port and its payload tell. Such a client notices a loss, and it
+ * tries servers that may be unreachable. */
+static int is_query(uint16_t port, const unsigned char *p, size_t n)
+{
+	if (n < 12)
+		return 0;
+	switch (port) {
+	case 53: case 5353: case 5355: /* DNS: a question or an answer, and fewer than 256 records of each kind */
+		return !(p[4] | p[6] | p[8] | p[10]) && (p[5] | p[7]);
+	case 123: /* NTP up to version 4, from a peer, a client or ntpq */
+		return p[0] >> 3 & 7 && (p[0] >> 3 & 7) <= 4 && ((p[0] & 7) == 6 || ((p[0] & 5) == 1 && n >= 48));
+	case 443: case 853: /* QUIC, whose first packets may be padded with zeros, and the handshakes of DTLS and STUN */
+		return is_encrypted(p, n) || (p[0] & 0x80 && n >= 1200) || (p[0] >= 20 && p[0] <= 25 && p[1] == 0xfe) || !memcmp(p + 4, "\x21\x12\xa4\x42", 4);
+	}
+	return 0;
+}
+
+/* Handle a packet that home's kernel did not send. TCP retransmits, but the guest takes a datagram for sent. So a refusal becomes an ICMP
+ * error, and the owner hears of the first refusal and the first overflow (mig/network/drops.py). */
+static void not_sent(struct conn *c, const struct iovec parts[2], int error)
+{
+	const unsigned char *head = parts[0].iov_base;
+	size_t size = parts[0].iov_len;
+	struct heads h;
+	if (!look(head, size, &h) || (h.v6 && h.protocol == IPPROTO_FRAGMENT ? head[40] : h.protocol) != IPPROTO_UDP)
+		return;
+	int is_full = error == EAGAIN || error == ENOBUFS || error == ENOMEM, has_ports = h.l4 && h.l4 + 8 <= size;
+	uint16_t port = has_ports ? head[h.l4 + 2] << 8 | head[h.l4 + 3] : 0;
+	if (has_ports && !is_full && error != EMSGSIZE)
+		icmp_error(c, head, &h, 0);
+	const unsigned char *packet = (unsigned char *)parts[1].iov_base - size; /* only TCP has its head elsewhere */
+	if (c->has_reported[is_full] || (has_ports && is_query(port, packet + h.l4 + 8, h.size - h.l4 - 8)))
+		return;
+	struct iovec v[] = {{&error, sizeof error}, {&port, sizeof port}, {(void *)(head + (h.v6 ? 24 : 16)), h.v6 ? 16 : 4}};
+	c->has_reported[is_full] = sendmsg(control, &(struct msghdr){.msg_iov = v, .msg_iovlen = 3}, MSG_DONTWAIT | MSG_NOSIGNAL) > 0;
+}
+
 static void flush(struct conn *c)
 {
 	for (int v6 = 0; v6 < 2; v6++) {
 		struct out *o = &out[v6];
 		for (int at = 0; at < o->n;) {
 			int k = sendmmsg(c->raw[v6], o->m + at, o->n - at, MSG_DONTWAIT);
-			at += k > 0 ? k : errno != EINTR; /* what cannot be sent is lost, as on any wire */
+			if (k > 0) {
+				at += k; /* the error of the next, if any, is lost: it is tried again */
+			} else if (errno != EINTR) {
+				not_sent(c, o->v[at], errno);
+				at++;
+			}
 		}
 		o->n = 0;
 	}
@@ -298,43 +391,6 @@ static void put(struct conn *c, int v6, const unsigned char *head, size_t head_s
 	                                  .msg_iovlen = 2, .msg_control = o->from[i], .msg_controllen = CMSG_SPACE(info)};
 	if (o->n == SEGMENTS)
 		flush(c);
-}
-
-static void put_number(unsigned char *p, size_t n)
-{
-	p[0] = n >> 8, p[1] = n;
-}
-
-static void put_checksum(unsigned char *at, uint32_t s, int udp)
-{
-	uint16_t check = ~s;
-	if (!check && udp)
-		check = 0xffff;
-	memcpy(at, &check, 2);
-}
-
-/* A connection that was made on home's loopback device has larger segments than the queue gives whole, and would send them again for ever.
- * Answer as a router does, by ICMP. */
-static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h)
-{
-	unsigned char p[HEADS] = {0};
-	size_t head = h->v6 ? 40 : 20, from = h->v6 ? 8 : 12, address = h->v6 ? 16 : 4, size = 8 + h->l4 + 20;
-	unsigned char *icmp = p + head;
-	struct heads mine = {.v6 = h->v6, .protocol = h->v6 ? IPPROTO_ICMPV6 : IPPROTO_ICMP};
-	if (h->v6) {
-		p[0] = 0x60, p[6] = mine.protocol, p[7] = 64, icmp[0] = 2; /* packet too big */
-		put_number(p + 4, size);
-	} else {
-		p[0] = 0x45, p[9] = mine.protocol, p[8] = 64, icmp[0] = 3, icmp[1] = 4; /* fragmentation needed */
-		put_number(p + 2, head + size);
-	}
-	memcpy(p + from, packet + from + address, address);
-	memcpy(p + from + address, packet + from, address);
-	put_number(icmp + 6, QUEUED);
-	memcpy(icmp + 8, packet, size - 8);
-	put_checksum(icmp + 2, sum(icmp, size, h->v6 ? pseudo(p, &mine, size) : 0), 0);
-	put(c, h->v6, p, head + size, NULL, 0);
-	flush(c);
 }
 
 /* Segment a large TCP packet in software, as GSO would. */
@@ -406,6 +462,8 @@ static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 		check[0] = check[1] = 0;
 		put_checksum(check, sum(p + h->l4, h->size - h->l4, pseudo(p, h, h->size - h->l4)), h->protocol == IPPROTO_UDP);
 	}
+	if (!h->l4)
+		flush(c); /* the firewall judges a datagram at its last fragment, which would pass if it were tried again */
 	size_t head = h->size < 60 ? h->size : 60;
 	put(c, h->v6, p, head, p + head, h->size - head);
 }
@@ -436,7 +494,7 @@ int tunnel_answer(struct conn *c)
 			send_raw(c, p, &h);
 		else if (!c->paused && write(c->plain, p - VNET, VNET + h.size) < 0 && errno == EBADFD)
 			c->plain_end = c->plain_gone = 1; /* the cell is gone */
-		b->from += VNET + h.size;
+		b->from += VNET + h.size, c->carried[1] += VNET + h.size;
 		moved = 1;
 	}
 	if (c->fuse == QUEUE)

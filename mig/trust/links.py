@@ -32,13 +32,13 @@ from mig.records import record
 from mig.trust import store
 from mig.trust.addresses import Addresses
 from mig.trust.store import Peer
-from mig.trust.verdicts import Verdicts
+from mig.trust.verdicts import FailedSend, Verdicts
 
 _DIGEST, _TEXT = 32, 127
 HEADER = 1 + _DIGEST + _TEXT
 """The size in bytes of the relay's handshake report."""
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
-_TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
+_TUN, _QUEUE, _PAUSE, _RESUME, _COUNT = b"T", b"N", b"P", b"R", b"Q"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
 _IGNORE_RELEASES, _RELEASED = b"U", b"K"
@@ -373,6 +373,29 @@ def pause(number: int, on: bool) -> None:
             verdicts.flush()
     finally:
         os.close(done)
+
+
+def carried(number: int) -> tuple[int, int] | None:
+    """Return the bytes of packets that a tunnel has read for its other end, and those from there that it has passed on.
+
+    None if it has ended. Blocks as :func:`pause` does.
+    """
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours:
+        with theirs, _lock:
+            if _relay is None or not _relay.alive():
+                return None
+            socket.send_fds(_relay.control, [_ORDER.pack(number, _COUNT)], [theirs.fileno()])
+        ours.settimeout(timeouts.PROOF())
+        return struct.unpack("=QQ", counts) if (counts := ours.recv(16)) else None
+
+
+def take_failed_sends() -> list[FailedSend]:
+    """Return and forget the relay's reports of datagrams that it could not send."""
+    if (relay := _relay) is None or (verdicts := relay.verdicts) is None:
+        return []
+    verdicts.flush()
+    return [verdicts.failed_sends.popleft() for _ in range(len(verdicts.failed_sends))]
 
 
 def end(number: int) -> None:

@@ -2,6 +2,8 @@
 
 A forwarded packet must be dropped from its queue, and the kernel accepts a verdict only from a process with CAP_NET_ADMIN.  The relay has
 no capabilities, so it sends its owner the queue's socket, the queue's number and the id of the last packet (``tunnel.c``).
+
+A report without a socket is about a datagram that the relay could not send.
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ import logging
 import socket
 import struct
 import threading
+from collections import deque
+from typing import NamedTuple
 
 from mig.kernel.netlink import NETFILTER, REQUEST, attribute, packed
 from mig.kernel.ready import readable
@@ -17,8 +21,18 @@ from mig.kernel.ready import readable
 log = logging.getLogger(__name__)
 
 _REPORT = struct.Struct("=IH")
+_FAMILIES = {_REPORT.size + 4: socket.AF_INET, _REPORT.size + 16: socket.AF_INET6}
+"""The address family of a failed send, by the size of its report."""
 _RECEIVE = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 _VERDICT_BATCH, _VERDICT_HEADER, _DROP = 3 << 8 | 3, 2, 0
+
+
+class FailedSend(NamedTuple):
+    """The errno and the destination of a datagram that home's kernel did not send. ``port`` is 0 for a fragment."""
+
+    error: int
+    port: int
+    address: str
 
 
 class Verdicts:
@@ -28,6 +42,7 @@ class Verdicts:
         self._control = control.dup()
         self.fd = self._control.fileno()
         self._lock = threading.Lock()
+        self.failed_sends: deque[FailedSend] = deque(maxlen=16)
         threading.Thread(target=self._serve, name="verdicts", daemon=True).start()
 
     def _serve(self) -> None:
@@ -43,13 +58,16 @@ class Verdicts:
         with self._lock:
             while self._control.fileno() >= 0:
                 try:
-                    report, fds, _, _ = self._control.recvmsg(_REPORT.size, socket.CMSG_LEN(4), _RECEIVE)
+                    report, fds, _, _ = self._control.recvmsg(max(_FAMILIES), socket.CMSG_LEN(4), _RECEIVE)
                 except BlockingIOError:
                     return True
                 except ConnectionError:
                     break
                 if not report:
                     break
+                if family := _FAMILIES.get(len(report)):
+                    error, port = _REPORT.unpack_from(report)
+                    self.failed_sends.append(FailedSend(error, port, socket.inet_ntop(family, report[_REPORT.size :])))
                 for _, _, fd in fds:  # none: we are out of descriptors, and the next report covers these packets
                     _drop(struct.unpack("i", fd)[0], report)
             return False

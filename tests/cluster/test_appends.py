@@ -129,8 +129,10 @@ def _contend(guest: Servant, home: Servant) -> None:
     [
         ("f.write(b'c'); f.tell()", "asked for its position in"),
         ("f.write(b'c'); f.tell(); [f.seek(0, 2) for _ in range(1000)]", "asked for its position in"),
+        ("f.write(b'c'); f.tell(); [f.seek(1) for _ in range(20000)]", "asked for its position in"),
         ("os.writev(f.fileno(), [b'c'] * 600)", "may have appended to"),
         ("f.seek(0, 2); f.tell()", ""),
+        ("f.write(b'c'); [f.seek(1) and f.tell() for _ in range(20000)]", ""),
         ("f.close(); [open('/etc/passwd').read() for _ in range(200)]", ""),
         ("os.dup2(os.open('/etc/passwd', os.O_RDONLY), f.fileno()); f.tell()", ""),
     ],

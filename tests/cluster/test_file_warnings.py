@@ -12,6 +12,8 @@ from tests.support.lab.helpers import servant, where
 
 pytestmark = pytest.mark.thorough
 
+ONE_CPU = "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])"
+"""Makes a flood of calls overwrite the earlier ones, which are recorded for each CPU."""
 CONNECT = "import sqlite3; connect = lambda: sqlite3.connect('db', timeout=0, isolation_level=None)"
 
 
@@ -72,6 +74,11 @@ def test_a_stale_offset_of_a_shared_output_file_is_reported(lab: Any, cwd: str, 
         ("os.system('true > other; perl -e sysseek+STDOUT,0,1; true')", True),
         ("os.system('{ true > inner; perl -e sysseek+STDOUT,0,1; } > other; (perl -e sysseek+STDOUT,0,1; true) | cat')", False),
         ("os.system('python3 -Sc 0; perl -e print+1')", False),
+        (f"{ONE_CPU}; os.lseek(1, 0, 1); os.dup2(os.open('there', 0), 0); [os.lseek(0, 0, 1) for _ in range(20000)]", True),
+        (f"{ONE_CPU}; os.lseek(1, 0, 1); os.dup2(os.open('there', 0), 2); [os.lseek(2, 0, 1) for _ in range(20000)]", True),
+        (f"{ONE_CPU}; os.dup2(os.open('there', 0), 0); [os.lseek(0, 0, 1) for _ in range(20000)]", False),
+        (f"{ONE_CPU}; os.fork() and os.wait() or os._exit(os.lseek(1, 0, 1)); [os.dup2(2, 0) for _ in range(20000)]", True),
+        (f"{ONE_CPU}; os.system('python3 -Sc 0'); [os.dup2(2, 0) for _ in range(20000)]", False),
         ("os.system('perl -e sysseek+STDOUT,0,1 > other'); os.write(1, b'!')", False),
     ],
 )

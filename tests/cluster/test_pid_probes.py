@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Any
 
 import pytest
 
 from tests.support.lab.helpers import migrate, servant
 from tests.support.lab.split import child, parent, wait_until_listed
+from tests.support.lab.stalls import row, stalled
 
 PROBE = """
 import subprocess
@@ -175,3 +177,33 @@ def test_a_guest_that_closes_its_standard_error_is_warned_before_the_end_of_file
         lab.wait_for(lambda: lab.events("n1", kind="error", pid=s.ask("p.pid")), "home has the warning")
         assert s.ask("p.stdin.write(b'\\n') and p.stderr.read()").count(b"has listed the file locks") == 1
         assert s.ask("p.stdin.close(), p.wait()") == (None, 0)
+
+
+def probe_in_a_burst(lab: Any, probes: str) -> tuple[int, str]:
+    """Have a guest probe the PIDs ``probes`` while its keeper is stopped. Return the PID for ``alive`` there, and the guest's warnings."""
+    with servant(lab) as s, servant(lab) as at_home:
+        dead = int(lab.run("n1", "echo $$", 1000).stdout)
+        s.do(f"{PROBE}alive, dead = {at_home.pid}, {dead}")
+        s.move("n2")
+        s.do("os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); (own := subprocess.Popen('true', process_group=0)).wait()")
+        s.do(f"import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [10]); probes = {probes}")
+        s.do("def burst(): signal.sigwait([10]); [*map(exists, probes)]")
+        s.do("import threading; (thread := threading.Thread(target=burst)).start()")
+        guest = row(lab, "n2", s.pid)
+        threads = lab.path("n2", f"/proc/{guest['host_pid']}/task")
+        with stalled(lab, "n2", guest["helper"]):
+            lab.signal("n2", guest["host_pid"], signal.SIGUSR1)
+            lab.wait_for(lambda: len(list(threads.iterdir())) == 1, "it has probed them")
+        assert s.end() == 0
+        return at_home.pid, s.last_words()
+
+
+@pytest.mark.thorough
+def test_probes_for_its_own_processes_hide_no_other(lab: Any) -> None:
+    alive, said = probe_in_a_burst(lab, "[alive, *[os.getpid(), own.pid, -own.pid] * 1000]")
+    assert f"process {alive} does not exist" in said and "too many" not in said
+
+
+@pytest.mark.thorough
+def test_more_probes_than_can_be_checked_are_reported(lab: Any) -> None:
+    assert "too many processes outside its job" in probe_in_a_burst(lab, "[alive, *[dead] * 1000]")[1]

@@ -198,7 +198,7 @@ def test_a_shell_that_has_missed_sigpipe_gets_a_warning(lab: Any, then: str, to:
     broken = "import select; p = select.poll(); p.register(1, 0); p.poll()"
     writer = f"head -c 300000 /dev/zero; : > written; python3 -c '{broken}'; {then}; : > broken; until test -e go; do sleep 0.05; done"
     move = f"migrate $pid {to} > /dev/null || echo failed" if to else ":"
-    job = "cd /tmp/d; mkfifo pid; { echo $BASHPID > pid; exec mosrun -N n2 sh -c \"$0\"; } | until test -e written; do sleep 0.05; done &"
+    job = 'cd /tmp/d; mkfifo pid; { echo $BASHPID > pid; exec mosrun -N n2 sh -c "$0"; } | until test -e written; do sleep 0.05; done &'
     job += f" read pid < pid; until test -e broken; do sleep 0.05; done; {move}; touch go; wait"
     said = lab.run("n1", ["bash", "-c", job, writer], 1000, check=True)
     assert (said.stdout, "would have failed" in said.stderr) == ("", "more" not in then)

@@ -1,4 +1,4 @@
-"""A TCP port that is only bound is taken on all nodes, as a lock must be."""
+"""A port that is only bound is taken on all nodes, as a lock must be."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from mig.network.home_names import MOST, MOST_PORTS
 from tests.support.lab.helpers import Servant, servant
+from tests.support.lab.network import TRY
 
 pytestmark = pytest.mark.thorough
 
@@ -156,3 +157,16 @@ def test_more_locks_than_home_reserves_are_reported(lab: Any, bind: str) -> None
         guest.do(f"{LOCK}for n in range({MOST + 1}): {bind}")
         lab.wait_for(lambda: f"more than {MOST}" in str(lab.events("n1", pid=guest.pid)), "its user is told")
         assert guest.end() == 0 and guest.last_words().count(f"more than {MOST}") == 1
+
+
+def test_a_udp_port_among_its_ephemeral_ports_is_taken_until_it_exits(lab: Any) -> None:
+    with servant(lab) as guest, servant(lab) as at_home:
+        guest.move("n2")
+        for s in (guest, at_home):
+            s.do(f"{TRY}\nheld = socket.socket(type=socket.SOCK_DGRAM)")
+        port = guest.ask("held.bind(('127.0.0.1', 0)) or held.getsockname()[1]")
+        lab.wait_for(lambda: any(f"udp {port}" in r["ports"] for r in lab.guests("n1") if r["pid"] == guest.pid), "home reserves it")
+        bind = f"trying(lambda: held.bind(('127.0.0.1', {port})))"
+        assert at_home.ask(bind) == "OSError"
+        assert guest.end() == 0 and at_home.ask(bind) is None
+        assert guest.last_words() == ""

@@ -1,4 +1,4 @@
-"""Helpers stand back for the process that they move until it stands still, and for nobody from then on."""
+"""Helpers have high priority only from the freeze until the memory has arrived."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def nice(lab: Any, node: str, what: str) -> set[int]:
     return {int(line.split()[0]) for line in lines if f"-m mig.{what}" in line}
 
 
-def test_helpers_are_ordinary_while_the_process_runs_and_high_from_the_freeze_on(lab: Any) -> None:
+def test_helpers_are_high_only_for_the_pause(lab: Any) -> None:
     faults = Faults(lab)
     with servant(lab) as s:
         own = s.ask("os.getpriority(os.PRIO_PROCESS, 0)")
@@ -30,12 +30,22 @@ def test_helpers_are_ordinary_while_the_process_runs_and_high_from_the_freeze_on
             ("n2", "memory.pager_main"),
         ]
         before = {x: nice(lab, *x) for x in helpers}
+        faults.set("n2", "at_barrier", "hang")
         faults.clear("n1", "before_freeze")
+        faults.wait("n2", "at_barrier")
+        during = nice(lab, "n1", "agent.main"), nice(lab, "n2", "cell.keeper")
+        faults.clear("n2", "at_barrier")
         lab.wait_for(lambda: where(lab, s.pid) == "n2" and not lab.alive("n1", migrate), what="it has arrived")
         assert before == {x: {0} for x in helpers}
-        assert nice(lab, "n1", "agent.main") == {-10}
-        assert nice(lab, "n2", "cell.keeper") <= {-10, 0} and -10 in nice(lab, "n2", "cell.keeper"), (
-            "what only waits for the cell's end is 0"
-        )
+        assert during[0] == {-10} and -10 in during[1]
+        lab.wait_for(lambda: are_ordinary(lab), what="the helpers are back at normal priority")
         assert s.ask("os.getpriority(os.PRIO_PROCESS, 0)") == own, "a guest keeps its own"
+        lab.run("n1", ["migrate", str(s.pid), "--checkpoint"], check=True)
+        lab.wait_for(lambda: are_ordinary(lab), what="the helpers are back at normal priority after a checkpoint")
         assert s.end() == 0
+
+
+def are_ordinary(lab: Any) -> bool:
+    """Whether the helpers that serve a guest of n1 on n2 all have nice 0."""
+    ours = "ps -o ni= -C mig-agent,mig-fileserver,mig-keeper,mig-cell,mig-foster"
+    return all(set(lab.run(node, ours, check=True).stdout.split()) == {"0"} for node in ("n1", "n2"))

@@ -15,6 +15,7 @@ from tests.support.lab.pair import Pair
 NEWS = {
     "pipe": ("tell('0')", "sys.stdin.readline()"),
     "file": ("open('flag{i}', 'w').close()", "any(iter(lambda: os.path.exists('{top}/flag{i}'), True))"),
+    "mkdir": ("os.mkdir('locks/{i}')", "all(iter(lambda: __import__('ctypes').CDLL(None).mkdir(b'{top}/locks/{i}/x', 0o700), 0))"),
     "signal": ("os.kill(child.pid, 10)", "__import__('signal').sigwait([10])"),
     "data": ("os.write(fd, b'.')", "any(iter(lambda: os.pread(FD, 1, {i}), b'.'))"),
 }
@@ -22,12 +23,12 @@ NEWS = {
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("way", "uid"), [*((way, 1000) for way in NEWS), ("file", 0), ("data", 0), ("signal", 0)])
+@pytest.mark.parametrize(("way", "uid"), [*((way, 1000) for way in NEWS), ("file", 0), ("mkdir", 0), ("data", 0), ("signal", 0)])
 def test_the_news_does_not_overtake_the_rename(lab: Any, way: str, uid: int) -> None:
     with servant(lab, uid) as s:
         top = f"/tmp/renamed-{s.pid}"
         s.do(f"os.makedirs('{top}/0/work'); os.chdir('{top}'); os.mkdir('1'); os.symlink('0', '0/name'); os.symlink('1', '1/name')")
-        s.do("fd = os.open('data', os.O_RDWR | os.O_CREAT)")
+        s.do("fd = os.open('data', os.O_RDWR | os.O_CREAT); os.mkdir('locks')")
         p = Pair(s)
         p.there("os.chdir('0/work'), __import__('signal').pthread_sigmask(0, [10]).clear()")
         p.move("n2")
@@ -72,4 +73,25 @@ def test_a_guest_is_warned_if_its_keeper_does_not_follow_a_rename_in_time(lab: A
         finally:
             os.kill(keeper, signal.SIGCONT)
         assert f"renamed to {top}/new while its host did not answer" in s.ask("child.communicate()[1].decode()")
+        s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_rename_is_followed_while_the_guest_changes_the_old_parent(lab: Any) -> None:
+    """The host's kernel fails a lookup with ESTALE if it would have to wait for the lock of the directory's old parent."""
+    with servant(lab) as s:
+        top = f"/tmp/renamed-{s.pid}"
+        s.do(f"os.makedirs('{top}/0/work'); os.chdir('{top}'); os.mkdir('1'); fd = os.open('/dev/null', os.O_RDONLY)")
+        p = Pair(s)
+        p.there("os.chdir('0/work')")
+        p.move("n2")
+        busy = f"while not os.path.exists('{top}/stop'): os.mkdir('{top}/0/busy'); os.rmdir('{top}/0/busy')"
+        p.there(f"(t := __import__('threading').Thread(target=exec, args=({busy!r}, globals()), daemon=True)).start()")
+        for i in range(10):
+            old, new = i % 2, 1 - i % 2
+            s.do(f"os.rename('{old}/work', '{new}/work')")
+            assert p.there("os.getcwd()") == f"{top}/{new}/work", i
+        s.do("os.mkdir('stop')")
+        p.there("t.join()")
+        p.end()
         s.do(f"import shutil; shutil.rmtree('{top}')")

@@ -220,5 +220,5 @@ def test_a_part_under_no_new_privs_has_its_jobs_access_to_files(lab: Any) -> Non
     name = "/var/tmp/made-by-a-part"
     with parent(lab, "\nctypes.CDLL(None).prctl(38, 1, 0, 0, 0)") as s:
         migrate(lab, pid := child(lab, s), "n3")
-        s.do(f"ask({pid}, 'open(\"{name}\", \"x\").close()')")
+        s.do(f'ask({pid}, \'open("{name}", "x").close()\')')
     assert lab.run("n1", f"stat -c %u:%g {name}; rm {name}").stdout == "1000:1000\n"

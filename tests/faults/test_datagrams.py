@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +32,13 @@ def steered(port):
     group[0].setsockopt(socket.SOL_SOCKET, 51, struct.pack('HP', 1, ctypes.addressof(code)))
     return group
 """
+UNREACHABLE = """
+def unreachable(sender, to):
+    quoted = struct.pack('>BxH4xBB2x', 0x45, 28, 64, 17) + socket.inet_aton('127.0.0.1') * 2 + struct.pack('>4H', sender, to, 8, 0)
+    check = -int.from_bytes(bytes([3, 3, 0, 0]) + quoted, 'big') % 0xFFFF
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as raw:
+        raw.sendto(struct.pack('>BBH4x', 3, 3, check) + quoted, ('127.0.0.1', 0))
+"""
 
 
 def told(lab: LabUnderTest, pid: int) -> list[str]:
@@ -59,6 +67,47 @@ def test_waiting_datagrams_outlive_the_removal_of_a_chain(lab: LabUnderTest, fau
         (reason,) = told(lab, guest.pid)
         assert "1 UDP packet(s) for port 7701 are lost" in reason
         assert guest.end() == os.EX_IOERR
+
+
+def test_more_datagrams_than_home_queues_during_a_move_are_reported(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab, 1000) as guest, servant(lab, 1000) as sender, ThreadPoolExecutor(1) as other:
+        guest.do(UDP + "d = udp(7708)")
+        sender.do(UDP + "s = udp(0)")
+        faults.set(HOME, "after_freeze", "hang")
+        move = other.submit(migrate, lab, guest.pid, "n2")
+        faults.wait(HOME, "after_freeze")
+        sender.do("for _ in range(17000): s.sendto(b'x', ('127.0.0.1', 7708))")
+        faults.clear(HOME, "after_freeze")
+        move.result()
+        assert guest.end() == 0 and "packets for it, because too many were waiting" in guest.last_words()
+
+
+def test_an_icmp_error_during_the_freeze_at_home_arrives(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab, 1000) as guest, servant(lab, 0) as router, ThreadPoolExecutor(1) as other:
+        guest.do(UDP + "d = udp(7710); d.connect(('127.0.0.1', 7711))")
+        router.do(UDP + UNREACHABLE)
+        faults.set(HOME, "after_dump", "hang")
+        move = other.submit(migrate, lab, guest.pid, "n2")
+        faults.wait(HOME, "after_dump")
+        router.do("unreachable(7710, 7711)")
+        faults.clear(HOME, "after_dump")
+        move.result()
+        assert guest.ask("bool(select.select([d], [], [], 30)[0]), d.getsockopt(1, socket.SO_ERROR)") == (True, errno.ECONNREFUSED)
+
+
+def test_a_guest_can_send_from_its_port_before_home_knows_that_it_runs(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab, 1000) as guest, servant(lab, 1000) as peer, ThreadPoolExecutor(1) as other:
+        peer.do(UDP + "d = udp(7713)")
+        guest.do(UDP + "s = udp(7712); signal.signal(signal.SIGUSR1, lambda *_: s.sendto(b'early', ('127.0.0.1', 7713)))")
+        guest.do("ctypes.CDLL(None).prctl(15, b'early-sender')")  # PR_SET_NAME
+        faults.set("n2", "after_go", "hang")
+        move = other.submit(migrate, lab, guest.pid, "n2")
+        faults.wait("n2", "after_go")
+        lab.run("n2", "kill -USR1 $(grep -lsx early-sender /proc/[0-9]*/comm | cut -d/ -f3)", check=True)
+        got = peer.ask("select.select([d], [], [], 30)[0] and d.recv(9)")
+        faults.clear("n2", "after_go")
+        move.result()
+        assert got == b"early"
 
 
 def test_a_broadcast_reaches_all_who_share_the_port(lab: LabUnderTest) -> None:
@@ -110,3 +159,25 @@ def test_a_reuseport_program_that_a_restart_loses_is_reported(lab: LabUnderTest,
     job.go("a")
     job.result()
     assert ["port 7709 is lost in a restart" in reason for reason in told(lab, job.pid)] == [True] * has_program
+
+
+def test_a_datagram_does_not_reserve_the_port_of_a_guest_that_is_coming_home(lab: LabUnderTest, faults: Faults) -> None:
+    """The port is bound during the move, so home first hears of it from the datagram."""
+    with servant(lab, 1000) as guest, ThreadPoolExecutor(1) as other:
+        guest.do(UDP + "bound = [udp(7714)]; signal.signal(signal.SIGUSR1, lambda *_: bound.append(udp(7715)))")
+        guest.do("ctypes.CDLL(None).prctl(15, b'late-binder')")  # PR_SET_NAME
+        guest.move("n2")
+        faults.set("n2", "at_gate", "hang")
+        faults.set(HOME, "before_criu", "hang")
+        move = other.submit(migrate, lab, guest.pid, "home")
+        faults.wait("n2", "at_gate")
+        there = lab.run("n2", ["pgrep", "-x", "late-binder"], check=True).stdout.strip()
+        lab.run("n2", f"kill -USR1 {there}; until grep -q :{7715:04X} /proc/{there}/net/udp; do sleep 0.02; done", check=True)
+        faults.clear("n2", "at_gate")
+        faults.wait(HOME, "before_criu")
+        lab.run(HOME, "printf early > /dev/udp/127.0.0.1/7715", check=True)
+        is_handled = f"ss -Huln sport 7715 | grep -q . || grep -q 'port 7715 wait for the restore' /run/mig/log/agent-{guest.pid}.log"
+        lab.wait_for(lambda: lab.run(HOME, is_handled).returncode == 0, "the keeper has answered")
+        faults.clear(HOME, "before_criu")
+        move.result()
+        assert guest.ask("select.select(bound, [], [], 30)[0] and bound[1].recv(9)") == b"early"

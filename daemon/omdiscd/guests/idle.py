@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from mig import timeouts, wire
+from mig.kernel import procfs
 from mig.messages.message import read
 from mig.messages.standby import Idle, Mounted, Wake
 
@@ -92,6 +93,8 @@ class IdleHelpers:
         ages = {pid: now - idle.since for pid, idle in self._idle.items() if idle.key == key}
         for pid in sorted(ages, key=lambda pid: (ages[pid] < _SETTLED_S, abs(ages[pid] - _SETTLED_S))):
             try:
+                if procfs.is_dying(pid):  # a keeper's socket can outlive a SIGKILL by 0.2 s
+                    raise ProcessLookupError("it was killed")
                 socket.send_fds(self._sockets[pid], [wire.dumps(wake.to_map())], fds)  # atomic: a packet
             except OSError as e:
                 log.info("helper %d no longer stands by: %s", pid, e)

@@ -67,7 +67,7 @@ class Children:
         self._retries = 0
         self._gap: SignalGap | None = None
         deputy.before_replacing, deputy.warn = self.watch_signals, self.report_and_warn
-        self.parent_death = ParentDeath(guest, deputy, self.forward, self.report_and_warn)
+        self.parent_death = ParentDeath(guest, keepers, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = False
 
@@ -345,6 +345,7 @@ class Children:
 
     def send_signal(self, m: home.Signal | ChildSignal) -> None:
         """Send a signal for any process of the guest to the present keeper, and warn if that will drop its value."""
+        self.parent_death.report_exit()  # a signal must not overtake an exit that has come before it
         is_older = (k := self._keepers.current) is not None and not k.delivers_origins
         if is_older and m.origin is not None and m.origin.value:
             where = self._guest.row.where

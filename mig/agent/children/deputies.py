@@ -16,7 +16,6 @@ from typing import Protocol
 from mig import timeouts
 from mig.agent.children import spawn
 from mig.agent.children.group_monitor import GroupMonitor
-from mig.agent.children.originals import is_dying
 from mig.agent.children.signal_clock import SignalClock
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
@@ -123,7 +122,7 @@ class ChildDeputies:
         ranked = []
         for deputy in filter(None, everyone):
             with contextlib.suppress(ProcessLookupError):
-                if not is_dying(pid := deputy.deputy.pid) and procfs.state(pid) != "T":
+                if not procfs.is_dying(pid := deputy.deputy.pid) and procfs.state(pid) != "T":
                     ranked.append((os.getpgid(pid) != self.root_group, pid, deputy))
         return [deputy for _, _, deputy in sorted(ranked)]
 
@@ -132,7 +131,7 @@ class ChildDeputies:
         """Whether the deputy of some child has not been killed."""
         for deputy in filter(None, (child.deputy for child in self._children.values())):
             with contextlib.suppress(ProcessLookupError):
-                if not is_dying(deputy.deputy.pid):
+                if not procfs.is_dying(deputy.deputy.pid):
                     return True
         return False
 
@@ -302,7 +301,7 @@ class ChildDeputies:
         except (TimeoutError, ProcessLookupError):
             raise
         except OSError as e:
-            if is_dying(beside):  # its group was killed
+            if procfs.is_dying(beside):  # its group was killed
                 return None
             log.warning("the deputy %d cannot create one for process %d: %s", beside, p.pid, e)
             await self._monitor_group(p)
@@ -320,7 +319,7 @@ class ChildDeputies:
             except (TimeoutError, ProcessLookupError):
                 raise
             except OSError as e:
-                if is_dying(root.deputy.pid):
+                if procfs.is_dying(root.deputy.pid):
                     return False
                 self._owner.report(f"signals to its process group do not reach its children: {e}; signal each by its PID")
         return True

@@ -60,7 +60,7 @@ class Originals:
                     found += self._collect(pid)
                 except (OSError, TraceeDied) as e:
                     log.info("cannot read the signals of the original %d: %s", pid, e)
-                    if not is_dying(pid):  # else the next pass reports its death
+                    if not procfs.is_dying(pid):  # else the next pass reports its death
                         self._living.discard(pid)
                         losses.report(f"signals for its process {pid} were lost during its move ({e})")
         return [m for m in found if m.sender not in self._tree]  # a parent-death signal, as the conversion ends the root's threads
@@ -72,7 +72,7 @@ class Originals:
 
     def forget_dead(self) -> None:
         """Ignore those that are dead now: the conversion of the root may have killed them by their parent-death signal."""
-        self._living = {pid for pid in self._living if not is_dying(pid)}
+        self._living = {pid for pid in self._living if not procfs.is_dying(pid)}
 
     def _collect(self, pid: int) -> list[ChildSignal]:
         if procfs.state(pid) == "Z":  # the freezer lets fatal signals through
@@ -98,12 +98,3 @@ def stopped(tid: int) -> Iterator[Tracee]:
             thread.detach()
         except ProcessLookupError:  # it was killed, and its parent cannot wait for it before its tracer has
             os.waitpid(tid, WALL)
-
-
-def is_dying(pid: int) -> bool:
-    """Return whether the process is gone, is exiting, or has a pending SIGKILL."""
-    try:
-        status = procfs.status(pid)
-        return procfs.stat(pid).is_exiting or bool((status.sig_pending | status.shd_pending) >> (signal.SIGKILL - 1) & 1)
-    except ProcessLookupError:
-        return True

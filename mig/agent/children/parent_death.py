@@ -1,17 +1,23 @@
-"""Sends a guest's root its parent-death signal. Its parent in the cell is a placeholder, which never exits."""
+"""Reports the exit of a guest's parent to the keeper, and sends the root its parent-death signal.
+
+Its parent in the cell is a placeholder, which does not exit while it wants one.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import signal
 from collections.abc import Callable
 
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
+from mig.agent.keepers import Keepers
 from mig.agent.split.parent import ParentLink
 from mig.deputy import link
 from mig.kernel import procfs
-from mig.messages.children import ChildSignal, Origin, ParentDeathSignal
+from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, ParentExited
 
 _POLL_S = 0.25
 
@@ -19,18 +25,55 @@ _POLL_S = 0.25
 class ParentDeath:
     """The parent-death signal of one guest. ``forward`` sends a signal to the guest, and ``warn`` tells its user."""
 
-    def __init__(self, guest: HomeGuest, deputy: DeputyHandle, forward: Callable[[ChildSignal], None], warn: Callable[[str], None]) -> None:
-        self._guest, self._deputy, self._forward, self._warn = guest, deputy, forward, warn
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, forward: Callable[[ChildSignal], None], warn: Callable[[str], None]
+    ) -> None:
+        self._guest, self._keepers, self._deputy, self._forward, self._warn = guest, keepers, deputy, forward, warn
         self._first_parent, self._parent = guest.facts.ppid, ParentLink()
         self._watch: asyncio.Future[None] | None = None
         self._signal = self._sent = 0
-        self._is_cancelled = False
+        self._is_cancelled = self._is_orphan = self._has_reported = False
         self._from_deputy: set[int] = set()
         """The signals that the deputy has reported from a parent that had exited."""
 
     def follow(self, parent: ParentLink) -> None:
         """Learn of the parent's exit from its guest's agent, because the guest is a part. The deputies only approximate that family."""
         self._parent = parent
+        self._guest.tasks.spawn(self._report_when_orphaned())
+
+    async def _report_when_orphaned(self) -> None:
+        await self._parent.wait_until_orphaned()
+        self.report_exit()
+
+    async def watch_parent(self) -> None:
+        """Wait for the parent's exit, and report it."""
+        try:
+            pidfd = os.pidfd_open(self._first_parent)
+        except OSError:  # it has exited, or is outside our PID namespace; the pongs tell
+            return
+        loop, has_exited = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(pidfd, has_exited.set)
+        try:
+            await has_exited.wait()
+        finally:
+            loop.remove_reader(pidfd)
+            os.close(pidfd)
+        self.report_exit()
+
+    def report_exit(self) -> None:
+        """Tell the present keeper, once, if the parent has exited."""
+        if not self._has_reported and (pid := self.exited_parent()) is not None:
+            self._has_reported = True
+            self._keepers.send(ParentExited(pid=pid))
+
+    def exited_parent(self) -> int | None:
+        """Return the PID of the parent that the root had when this agent started, if that has exited."""
+        if self._parent.agent:
+            return self._guest.facts.ppid if self._parent.is_orphan else None
+        with contextlib.suppress(ProcessLookupError):  # the root has exited
+            if not self._is_orphan and self._first_parent > 1 and procfs.stat(self._guest.pid).ppid != self._first_parent:
+                self._is_orphan = _has_exited(self._first_parent)
+        return self._first_parent if self._is_orphan else None
 
     def set_signal(self, sig: int) -> None:
         """Replace the signal. Each restore sets it again, which must not cancel one that is due."""

@@ -18,6 +18,9 @@ from mig.kernel.tracepoints import Recorder, Sample
 log = logging.getLogger(__name__)
 
 _CONDITION = f'sig > 0 && sig < {signal.NSIG} && !(comm ~ "mig-*")'
+_MAX_TARGETS = 100
+"""The most PIDs and process groups in one filter, whose text has to fit in a page."""
+_TOO_MANY = "a signal may have missed one of its processes at the end of a move, among too many to check; send it again"
 
 
 class SignalGap:
@@ -34,20 +37,26 @@ class SignalGap:
             with contextlib.suppress(ProcessLookupError):
                 self.groups[pid] = os.getpgid(pid)
         self._recorders: list[Recorder] = []
+        groups = {-group % end for group in self.groups.values() for end in (1 << 32, 1 << 64)}  # the field is the unsigned register
+        targets = {0, *self.groups, *groups}
+        condition = f"{_CONDITION} && ({' || '.join(f'pid == {pid}' for pid in targets)})" if len(targets) <= _MAX_TARGETS else _CONDITION
         try:
             for call in ("kill", "rt_sigqueueinfo"):
-                self._recorders.append(Recorder(f"syscalls/sys_enter_{call}", _CONDITION, ["pid", "sig"]))
+                self._recorders.append(Recorder(f"syscalls/sys_enter_{call}", condition, ["pid", "sig"]))
         except OSError as e:
             log.warning("a signal that misses a child is not detected: %s", e)
 
     def warnings(self, created_ns: Callable[[int], float], *, is_at_home: bool) -> list[str]:
-        """Return a warning for each signal that was sent before the monotonic time at which its process got its deputy."""
+        """Return a warning for each new signal that was sent before the monotonic time at which its process got its deputy."""
         if self.since_ns is None:
             return []
         offset, missed = clocks.monotonic_offset(), {}
-        for call in (call for recorder in self._recorders for call in recorder.read(self.since_ns - offset)):
+        taken = [recorder.take(since_ns=self.since_ns - offset) for recorder in self._recorders]
+        for call in (call for calls, _ in taken for call in calls):
             if pids := [pid for pid in self._targets(call, is_at_home) if call.time_ns + offset < created_ns(pid)]:
                 missed[call.values[1]] = min(pids)
+        if not missed and any(is_overrun and any(call.pid for call in calls) for calls, is_overrun in taken):  # 0: outside this node
+            return [_TOO_MANY]
         names = {int(sig): sig.name for sig in signal.Signals}
         return [
             f"{names.get(sig, f'signal {sig}')} may have missed its process {pid} at the end of a move; if that still runs, send it again"

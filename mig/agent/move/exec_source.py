@@ -112,5 +112,6 @@ class ExecSource:
             await self._dest.known(self._mid)
 
     async def close(self) -> None:
-        """Close the connection to the destination. Idempotent."""
+        """Close the connection to the destination, and return to normal priority. Idempotent."""
         self._dest.close()
+        priority.group_ordinary()

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from mig import timeouts
 from mig.agent import cgroups
 from mig.agent.listener import KeeperListener
 from mig.agent.resources.externals import DescriptorClosed
@@ -39,6 +40,7 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.source import Changed, SourceBase
 from mig.model import NodeInfo, ProcessFacts
+from mig.network.receive_buffers import ReceiveBuffers
 from mig.tasks import all_of
 
 PLAN = [s for s in Step if s not in (Step.HOLD, Step.DRAIN)]
@@ -81,6 +83,7 @@ class HomeSource(SourceBase):
         self.seen: set[str] = set()
         self._outside: dict[str, list[tuple[int, int]]] = {}
         self.converter: Helper | None = None
+        self._buffers = ReceiveBuffers(lambda: procfs.tree(home.pid), home.resources.network.warn)
 
     async def do(self, step: Step) -> None:
         """Do one step of the plan."""
@@ -97,6 +100,7 @@ class HomeSource(SourceBase):
                 self.home.resources.network.gate(ports := self.listening())
                 await self.let_connect(ports)
                 # Processes that were forked meanwhile are born into the cgroup, and are frozen with it.
+                self._buffers.before_freeze(self.inet.values())
                 await self.freeze()
                 self.journal.write(FROZEN, calls=[dataclasses.astuple(c) for c in self.calls])
                 self._check_unchanged()
@@ -106,6 +110,7 @@ class HomeSource(SourceBase):
                 if self.inet:
                     self.lent = True
                     self.home.resources.network.hold_here(self.inet)
+                    self._buffers.before_dump(self.inet)
             case Step.DUMP:
                 await self._dump()
                 self.home.resources.pipes.take(pipe_data.unread(self.img))
@@ -146,7 +151,9 @@ class HomeSource(SourceBase):
             case Step.DUMP:
                 await all_of(self.home.resources.inherit_locks([]), self.undo_dump())
             case Step.FREEZE:
+                self._buffers.before_release(self.home.resources.network.packets(0).waiting)
                 self.home.resources.network.stays()
+                self._buffers.shrink(has_arrived=True)
                 self.thaw()
             case _:
                 pass
@@ -282,6 +289,8 @@ class HomeSource(SourceBase):
         """Finish the move once its outcome is known. After a rollback the original gets its socket names back."""
         await self.home.resources.settle_names(back=outcome is not Outcome.ARRIVED, done=True)
         await super().settled(outcome)
+        if outcome is not Outcome.ARRIVED:
+            await self._buffers.finish(timeouts.BETWEEN())  # the agent is about to exit
 
     async def close(self) -> None:
         """Release the move's resources, including the conversion helper."""

@@ -46,7 +46,7 @@ class RequestBuilder:
             version=wire.VERSION, mid=listener.moves[epoch], epoch=epoch, kind=kind, home=g.node, agent=(listener.addr, listener.port),
             files=(files.addr, files.port), token=listener.token, nmigs=g.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, syncs_output=True, saves=saves or None,
-            network=network, keeps_sockets=True, children=True, relatives=self._relatives() or None,
+            network=network, keeps_sockets=True, counts_packets=True, children=True, relatives=self._relatives() or None,
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
             survivors=True, root_group=None if has_root else g.facts.pgid,

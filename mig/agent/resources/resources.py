@@ -211,6 +211,7 @@ class Resources:
 
     async def keep_names(self, sockets: list[str]) -> int:
         """Save the names of the guest's unix sockets before a restore rebinds them. Return how many :meth:`settle_names` can put back."""
+        self._kept = len(sockets)  # if this is cancelled, the file server still renames them
         self._kept = (await self.files.ask(f.Keep(names=sockets), f.Kept)).count if sockets else 0
         return self._kept
 
@@ -270,8 +271,10 @@ class Resources:
                     self.network.hold_here(sockets.of_tree(pids))
                 await k.send(home.NetworkHeld())
             case home.LetFinish(connections=connections, unsent=unsent):
-                self.network.let_finish(_connections(connections), unsent or 0)
+                self.network.let_finish(_connections(connections), unsent)
                 await k.send(home.NetworkHeld())
+            case home.AskPackets():
+                await k.send(self.network.packets(k.epoch))
             case home.Unsent(size=size):
                 self.network.left_behind.note(k.epoch, size)
             case home.PortsWanted(count=count):

@@ -82,6 +82,11 @@ class ParentLink:
                         self._orphaned.set()
         self._orphaned.set()
 
+    @property
+    def is_orphan(self) -> bool:
+        """Whether the part's parent has exited, or its guest has ended."""
+        return self._orphaned.is_set()
+
     async def wait_until_orphaned(self) -> bool:
         """Wait until the part's parent has exited, or its guest has ended. Return whether that was before the part asked for a signal."""
         was_orphan = self._orphaned.is_set()

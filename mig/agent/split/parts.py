@@ -353,12 +353,12 @@ class Parts:
             await s.tell(home.Signal(sig=sig, group=True, origin=checked(origin, self._guest.facts.uid)))
 
         relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive, rescan)
-        repeating, watching = map(self._guest.tasks.spawn, (self._repeat(s, relay), self._watch_parent(s, relay)))
+        tasks = [*map(self._guest.tasks.spawn, (self._repeat(s, relay), self._cancel_death_signal(s, relay), self._watch_parent(s)))]
         try:
             await relay.run()
         finally:
-            repeating.cancel()
-            watching.cancel()
+            for task in tasks:
+                task.cancel()
             if not relay.has_ended and self._guest.life.state in (State.ACTIVE, State.EXITING):
                 if not relay.has_group_survived:
                     await signal_group(int(signal.SIGKILL), None)
@@ -366,19 +366,17 @@ class Parts:
             del self._relays[s.pid]
             await relay.close()
 
-    async def _watch_parent(self, s: _Split, relay: Relay) -> None:
-        """Tell a part that wants a parent-death signal when its reverse deputy has got another parent."""
-
-        def is_orphan() -> bool:
-            return s.pid in self._processes and self._processes[s.pid].ppid != s.parent
-
-        await s.wants_death_signal.wait()
-        is_late = is_orphan()
-        await relay.cancel_death_signal()
-        while not is_orphan():
+    async def _watch_parent(self, s: _Split) -> None:
+        """Tell a part when its reverse deputy has got another parent."""
+        while s.pid not in self._processes or self._processes[s.pid].ppid == s.parent:
             self._scanned.clear()
             await self._scanned.wait()
-        await s.tell(split.Orphaned(is_late=is_late))
+        await s.tell(split.Orphaned(is_late=not s.wants_death_signal.is_set()))
+
+    async def _cancel_death_signal(self, s: _Split, relay: Relay) -> None:
+        """Cancel the reverse deputy's parent-death signal once the part's own agent sends it."""
+        await s.wants_death_signal.wait()
+        await relay.cancel_death_signal()
 
     async def _repeat(self, s: _Split, relay: Relay) -> None:
         """Repeat the part's stops and its exit in the parent's cell."""

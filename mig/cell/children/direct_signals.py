@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 _MAX_AGE_NS = 5_000_000_000
 """The longest time between a direct signal and the deputy's report of its copy."""
+_MAX_SIGNALS = 4096
+"""How many of this node's latest signals are kept."""
 _SENDER_TICKS, _MAX_HOLD_S, _POLL_S = 3, 1.0, 0.002
 """A signal waits while its sender is runnable, until that has used this many clock ticks more, or for this many seconds."""
 
@@ -41,7 +43,7 @@ class DirectSignals:
     def __init__(self) -> None:
         self._signals: Recorder | None = None
         self._waits: Recorder | None = None
-        self._matched: set[Sample] = set()
+        self._unmatched: deque[Sample] = deque(maxlen=_MAX_SIGNALS)
         self._held: deque[_Held] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -80,12 +82,14 @@ class DirectSignals:
             return False
         probe = self._probe(held.here)
         oldest = probe.time_ns - _MAX_AGE_NS
-        self._matched = {s for s in self._matched if s.time_ns >= oldest}
+        new, is_overrun = self._signals.take(since_ns=oldest)
+        self._unmatched += new
         wanted = held.sender, (*probe.values, held.sig)
-        found = {s for s in self._signals.read(oldest) if (s.pid, s.values) == wanted} - self._matched
-        if found:
-            self._matched.add(min(found))
-        return bool(found)
+        if found := next((s for s in self._unmatched if s.time_ns >= oldest and (s.pid, s.values) == wanted), None):
+            self._unmatched.remove(found)
+        elif is_overrun:  # no warning for the user: the signals of any busy program on this node would cause it
+            log.info("signal %d is delivered, although too many others have been sent to tell whether it is a duplicate", held.sig)
+        return found is not None
 
     def _probe(self, pid: int) -> Sample:
         """Return the present time and a process's PID as tracepoints show them, which is outside of all namespaces.
@@ -95,7 +99,7 @@ class DirectSignals:
         assert self._waits is not None
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        return next(self._waits.read(), Sample(0, 0, (0,)))
+        return max(self._waits.take()[0], default=Sample(0, 0, (0,)))  # an overrun leaves the latest
 
     def close(self) -> None:
         """Stop recording; idempotent."""

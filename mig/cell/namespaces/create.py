@@ -37,7 +37,7 @@ def spawn(spec: CellSpec, own: Path, guest: Path, duties: Duties) -> int:
     with contextlib.ExitStack() as opened:
         opened.callback(os.close, own_fd := os.open(own, os.O_PATH | os.O_CLOEXEC))
         opened.callback(os.close, guest_fd := os.open(guest, os.O_PATH | os.O_CLOEXEC))
-        duties = duties._replace(guest=spec.facts.pid, launches=guest_fd)
+        duties = duties._replace(guest=spec.facts.pid, launches=guest_fd, users_parent=spec.users_parent, uid=spec.facts.uid)
         if tty is not None:
             duties = duties._replace(leader=plan.leader, foreground=spec.facts.pgid, background=plan.background)
         if spec.pids:

@@ -30,7 +30,7 @@ from mig.cell.namespaces import ancestors, mounts, parent, processes, sandbox, t
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
-from mig.cell.namespaces.processes import fork_as
+from mig.cell.namespaces.processes import FOSTER, fork_as
 from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
@@ -43,7 +43,6 @@ from mig.messages import cell as messages
 from mig.pids.registry import open_cursor, pid_max
 
 INIT = 1
-_FOSTER = "mig-foster"
 
 
 def run(
@@ -174,6 +173,7 @@ class Init:
     def _duties(self, guest: int) -> Duties:
         """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
         duties = Duties(self.control.fileno(), guest, slave=self.slave, reports=self.reports, signals=self.signals)
+        duties = duties._replace(users_parent=self.spec.users_parent)
         if (tty := self.tty_control) is None:
             return duties
         return duties._replace(terminal=tty.sock.fileno(), foreground=tty.foreground, background=tty.background)
@@ -227,7 +227,7 @@ class Init:
 
     def _run_parent(self, layout: Ancestors, up: int) -> None:
         """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
-        libc.set_name(_FOSTER)
+        libc.set_name(FOSTER)
         if layout.leader == layout.parent:
             self._lead(layout)
         else:
@@ -242,12 +242,14 @@ class Init:
         self._start_worker(layout, sibling=False)
         worker = self._await_worker(layout)
         self._accept_signals()
+        if self.spec.users_parent:
+            processes.take_real_ids(self.spec.facts.uid, self.spec.facts.gid)
         os.write(up, b"1")
         os.close(up)
         self.step = "restore"
         if worker is not None:
             parent.restore(self.spec, worker, self.control, self.tty_control, self.sandbox)
-        self.program.execute(_FOSTER, self._duties(self.spec.facts.pid))
+        self.program.execute(FOSTER, self._duties(self.spec.facts.pid))
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:

@@ -247,6 +247,8 @@ int serve_launch(int control, int cgroup)
 {
 	struct packet p;
 	if (held > 0) {
+		if (getpid() == my.users_parent && setresuid(my.uid, -1, -1))
+			die("setresuid");
 		if (receive_packet(control, &p) <= 0 || ptrace(PTRACE_DETACH, held, 0, 0))
 			exit(1);
 		p = message("restored");

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from mig.cell.namespaces.program import Duties, Program
 from mig.kernel import libc
 
-STAND_IN = "mig-stand-in"
+FOSTER, STAND_IN = "mig-foster", "mig-stand-in"
 _CLONE_PARENT, _CLONE_INTO_CGROUP = 0x8000, 1 << 33
 _NR_CLONE, _NR_CLONE3 = 56, 435  # x86-64
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -74,8 +74,13 @@ def ignore_signals() -> None:
 
 
 def accept_signals(uid: int, gid: int) -> None:
-    """Let user ``uid`` signal this process, and block all signals so that they can be read. It remains root, and cannot be traced."""
+    """Call :func:`take_real_ids`, and block all signals so that they can be read."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    take_real_ids(uid, gid)
+
+
+def take_real_ids(uid: int, gid: int) -> None:
+    """Let user ``uid`` signal this process. It remains root, and cannot be traced."""
     os.setresgid(gid, -1, -1)  # the C library then calls access(2), which home serves only for the guest's IDs
     os.setresuid(uid, -1, -1)
 

@@ -57,6 +57,8 @@ static void reap(void)
 			exit(1);
 		if (pid == my.guest)
 			report_change(status, &used);
+		else if (pid == my.users_parent && WIFSTOPPED(status)) /* it has to report the guest's exit */
+			kill(pid, SIGCONT);
 	}
 }
 
@@ -203,7 +205,7 @@ static void steer_cursor(void)
 
 static struct signal_order {
 	uint64_t number, value;
-	int by, target, sig, sender; /* `by`: the process that is to execute the order */
+	int by, target, sig, sender; /* `by`: the process that is to execute the order; without a `target`, it is to exit */
 	uid_t uid;
 	int has_value;
 } signal_order;
@@ -246,7 +248,7 @@ static void send_signal(void)
 		return;
 	if (recv(my.signals, o, sizeof *o, MSG_DONTWAIT) != sizeof *o) /* the keeper has withdrawn it */
 		return;
-	int64_t reply[2] = {o->number, o->has_value ? -1 : o->sender == getpid() ? kill_from_thread() : kill_from_child()};
+	int64_t reply[2] = {o->number, !o->target ? 0 : o->has_value ? -1 : o->sender == getpid() ? kill_from_thread() : kill_from_child()};
 	if (reply[1] < 0) {
 		siginfo_t info = {.si_signo = o->sig, .si_code = SI_QUEUE};
 		info.si_pid = o->sender, info.si_uid = o->uid, info.si_ptr = (void *)o->value;
@@ -254,6 +256,8 @@ static void send_signal(void)
 	}
 	if (send(my.signals, reply, sizeof reply, MSG_NOSIGNAL) < 0 && errno != EPIPE && errno != ECONNRESET)
 		die("send");
+	if (!o->target)
+		exit(0);
 }
 
 /* -- a part's placeholders (mig/cell/split/relatives.py) --------------------------------------------------------------------------- */

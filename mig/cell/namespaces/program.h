@@ -24,6 +24,8 @@ extern struct duties {
 	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
 	int launches;   /* the cgroup in which to start the guest by exec when the keeper says so on `control` */
 	int signals;    /* the socket, shared by all of the cell's own processes, for orders to signal the guest */
+	int users_parent; /* the guest's parent, if the guest may signal it; its own parent undoes a SIGSTOP */
+	int uid;        /* the real user ID which that process takes before it lets a launched guest run */
 } my;
 
 /* Create the cell that `words` describe (create.c). Returns in each of its processes, with `my` reduced to the duties of that. */

@@ -28,6 +28,8 @@ class Duties(NamedTuple):
     spawns: int = 0
     launches: int = -1
     signals: int = -1
+    users_parent: int = 0
+    uid: int = 0
 
     def descriptors(self) -> set[int]:
         """Return the descriptors among the fields."""

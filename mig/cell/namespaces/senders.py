@@ -46,6 +46,21 @@ class Senders:
         with contextlib.suppress(ProcessLookupError):
             if origin.value is None and procfs.state(placeholder := procfs.host_pid(self._own.procs(), origin.pid)) in ("R", "S"):
                 here, by = placeholder, origin.pid
+        self._order(here, by, target, sig, origin)
+
+    def dismiss(self, pid: int) -> None:
+        """Have the placeholder with the cell's PID ``pid`` exit. Raises ``OSError``.
+
+        A signal could kill it between reaping the guest and reporting that.
+        """
+        pidfd = os.pidfd_open(here := procfs.host_pid(self._own.procs(), pid))
+        try:
+            self._order(here, pid, 0, 0, Origin(pid=0, uid=0))
+            readable(pidfd, seconds=timeouts.LOCAL())  # or it might be given the next order
+        finally:
+            os.close(pidfd)
+
+    def _order(self, here: int, by: int, target: int, sig: int, origin: Origin) -> None:
         number = next(self._numbers)
         order = _ORDER.pack(number, origin.value or 0, by, target, sig, origin.pid, origin.uid, origin.value is not None)
         self._near.send(order)  # atomic: a packet

@@ -92,6 +92,21 @@ class CellSpec:
         return next((e for e in self.terminals if led and e.index == pts_index(f.tty_nr)), None)
 
     @property
+    def can_lose_parent(self) -> bool:
+        """Whether the placeholder for the guest's parent may exit: it stands for no relative of a part, and the terminal can do without."""
+        f = self.facts
+        holds_terminal = self.led_terminal is not None and (f.ppid == f.sid or f.ppid == f.tpgid != f.pgid)
+        return f.ppid > 1 and self.placeholders is None and not holds_terminal
+
+    @property
+    def users_parent(self) -> int:
+        """The PID of the guest's parent if its placeholder has the guest's real user ID, so that ``kill -0`` succeeds as at home, or 0.
+
+        The guest can then kill it too.
+        """
+        return self.facts.ppid if self.can_lose_parent and self.facts.ppid in (self.facts.may_signal or ()) else 0
+
+    @property
     def ends(self) -> list[GuestEnd]:
         """The pipe ends and sockets among the externals."""
         return [g for g in self.externals if g.external.kind != "tty"]

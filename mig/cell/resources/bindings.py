@@ -10,12 +10,12 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from mig.cell.resources import local_calls
 from mig.cell.resources.placeholders import Placeholders
-from mig.kernel import libc, procfs
+from mig.kernel import libc, procfs, tracepoints
 from mig.kernel.tracepoints import Counter, Recorder, Sample
 from mig.network import sockets
 from mig.network.home_names import MOST
@@ -53,28 +53,26 @@ class BindCalls:
             not_unix = f"family != {socket.AF_UNIX:d} && {local_calls.NOT_CRIU}"
             self._other_sockets = Counter("syscalls/sys_enter_socket", not_unix, cgroup=str(cgroup))
             stack.pop_all()
-        self._read_ns = 0
         self._unfinished: dict[int, Sample] = {}
 
     async def wait(self, timeout: float | None, or_until: Callable[[], bool] | None = None) -> None:
         """Wait until a call has returned that :meth:`take` has not seen; see :func:`local_calls.wait_for_hit`."""
-        await local_calls.wait_for_hit(self._exits, self._read_ns, timeout, or_until=or_until)
+        await local_calls.wait_for_hit(self._exits, timeout, or_until=or_until)
 
     def are_all_unix(self) -> bool:
         """Return whether no socket of another family has been created."""
         return not self._other_sockets.read()
 
-    def take(self) -> Iterator[tuple[Sample, int]]:
-        """Yield the entry of each call that has succeeded since the last time, with its duration in nanoseconds."""
-        exits = list(self._exits.read(self._read_ns))
-        until_ns = max((sample.time_ns + 1 for sample in exits), default=self._read_ns)
-        entries = [sample for sample in self._entries.read(self._read_ns) if sample.time_ns < until_ns]
-        self._read_ns = until_ns
+    def take(self) -> tuple[list[tuple[Sample, int]], bool]:
+        """Return the entry and the nanoseconds of each call that has succeeded since the last time, and whether others are lost."""
+        now, calls = tracepoints.now_ns(), []
+        (entries, lacks_entries), (exits, lacks_exits) = self._entries.take(until_ns=now), self._exits.take(until_ns=now)
         for sample in sorted(entries + exits):
             if len(sample.values) > 1:
                 self._unfinished[sample.pid] = sample
             elif (entry := self._unfinished.pop(sample.pid, None)) is not None and not sample.values[0]:
-                yield entry, sample.time_ns - entry.time_ns
+                calls.append((entry, sample.time_ns - entry.time_ns))
+        return calls, lacks_entries or lacks_exits
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
@@ -122,9 +120,9 @@ class Bindings:
 
     def look(self) -> None:
         """Update :attr:`names`, :attr:`ports` and :attr:`warnings`."""
-        calls = list(self._calls.take()) if self._calls is not None else []
+        calls, is_overrun = self._calls.take() if self._calls is not None else ([], False)
         may_be_unix = [(size, ns) for entry, ns in calls if (size := entry.values[1]) <= _MOST_UNIX_SIZE]
-        if may_be_unix or self.names or self._is_first or self._calls is None:
+        if may_be_unix or is_overrun or self.names or self._is_first or self._calls is None:
             names, named = self._placeholders.guests_names()
             self.names = names[:MOST]
             if len(names) > MOST:
@@ -137,7 +135,7 @@ class Bindings:
         self._young += [entry._replace(time_ns=now) for entry, _ in calls if entry.values[1] >= min(_INET_SIZES)]
         due = {(entry.pid, entry.values[0]) for entry in self._young if entry.time_ns <= now - _SETTLED_NS}
         self._young = [entry for entry in self._young if entry.time_ns > now - _SETTLED_NS]
-        self._must_sweep |= bool(due)  # the socket may be in another descriptor or process by now, or its call's record overwritten
+        self._must_sweep |= bool(due) or is_overrun  # the socket may be in another descriptor or process by now
         if self._must_sweep and now >= self._sweep_ns:
             targets = procfs.targets(self._pids())
             due |= {(pid, fd) for pid, its in targets.items() for fd, to in its.items() if to.startswith("socket:")}

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import signal
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
+from mig.cell.namespaces.processes import FOSTER
+from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
-from mig.model import ProcessFacts
 from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge, without
 
@@ -147,17 +149,30 @@ class CallWarnings:
         for call, condition in conditions.items():
             self._add(partial(Counter, f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning)
 
-    def watch_signals(self, cgroup: Path, facts: ProcessFacts, relatives: Iterable[int]) -> None:
-        """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``."""
+    def watch_signals(self, cgroup: Path, spec: CellSpec, relatives: Iterable[int]) -> None:
+        """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``.
+
+        Signal 0 counts only where a placeholder refuses it, and the process at home would not.
+        """
+        facts = spec.facts
         at_home = {pid for pid in (facts.ppid, facts.pgid, facts.sid) if pid > 1}.difference(facts.tree, relatives)
         targets = [f"pid == {pid}" for pid in (*sorted(at_home), (1 << 32) - 1, (1 << 64) - 1)]  # -1: all of its user's processes
         if facts.pgid in at_home:
             group = f"pid == {-facts.pgid % (1 << 32)} || pid == {-facts.pgid % (1 << 64)}"
             targets += [group, '(pid == 0 && comm != "timeout")']  # timeout(1) has its own group
-        warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home"
+        remedy = "if it was meant for them, run it without moves or checkpoints"
+        warning = f"a signal that it has sent on {self._node} has not reached its parent or process group at home; {remedy}"
         for call in ("kill", "rt_sigqueueinfo"):
-            signals = partial(Counter, f"syscalls/sys_enter_{call}", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup))
-            self._add(signals, f"{warning}; if it was meant for them, run it without moves or checkpoints")
+            self._add(partial(Counter, f"syscalls/sys_enter_{call}", f"sig != 0 && ({' || '.join(targets)})", cgroup=str(cgroup)), warning)
+        if spec.users_parent:  # tgkill(2) and pidfds succeed too; comm is the receiver's, and the kernel's own codes are positive
+            accepted = f'comm == "{FOSTER}" && code <= 0 && sig != {signal.SIGCHLD:d}'
+            self._add(partial(Counter, "signal/signal_generate", accepted, cgroup=str(cgroup)), warning)
+        refused = at_home.intersection(at_home if facts.may_signal is None else facts.may_signal) - {spec.users_parent}
+        if refused and facts.uid:
+            probes = f"sig == 0 && ({' || '.join(f'pid == {pid}' for pid in sorted(refused))})"
+            what = f"its kill -0 for its parent, or the leader of its session or process group, has failed with EPERM on {self._node}"
+            warning = f"{what}, which a shell takes for its exit; if it watches that process, run it without moves or checkpoints"
+            self._add(partial(Counter, "syscalls/sys_enter_kill", probes, cgroup=str(cgroup)), warning)
 
     def watch_files(self, cgroup: Path, device: int) -> None:
         """Detect the requests about home's files, the mount ``device``, that this kernel grants itself."""

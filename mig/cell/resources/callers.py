@@ -85,7 +85,13 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
 async def follow_renames(guest: Guest, paths: list[str]) -> None:
     """Look up the directories that home has moved to ``paths``. The wait is bounded, because a reply may depend on the caller."""
     with contextlib.suppress(TimeoutError):
-        await wait_for(asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", paths), timeouts.DROPPED())
+        await wait_for(_move_dentries(guest, paths), timeouts.DROPPED())
+
+
+async def _move_dentries(guest: Guest, paths: list[str]) -> None:
+    """Repeat each lookup until it succeeds. To move a dentry, the kernel only tries the lock of its old parent, and else returns ESTALE."""
+    while (paths := await asyncio.to_thread(prefetch.look_up, f"/proc/{guest.cell.init_pid}/root", paths)) and guest.pids():
+        await asyncio.sleep(0.001)
 
 
 async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:

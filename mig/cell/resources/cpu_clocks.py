@@ -59,7 +59,7 @@ class CpuClocks:
         self._lost_s, self._what = lost_s, f"restarted from zero on {self._node}, after the job had used {lost_s:.0f} s"
         self._pids = sorted(pids)
         await asyncio.to_thread(self._count)
-        self._has_read = self._has_early_reading()
+        self._check_early()
         while self._early:
             self._early.pop().close()
 
@@ -77,13 +77,15 @@ class CpuClocks:
         except OSError as e:
             self._on_failure(e)
 
-    def _has_early_reading(self) -> bool:
-        return any(sample.pid in self._pids for recorder in self._early for sample in recorder.read())
+    def _check_early(self) -> None:
+        for samples, is_overrun in (recorder.take() for recorder in self._early if self._pids):
+            self._has_read |= is_overrun or any(sample.pid in self._pids for sample in samples)
 
     def take(self) -> list[Notice]:
         """Return the notices that have become due. Each is returned once."""
         notices = []
-        if not self._is_closed and (self._has_read or self._has_early_reading() or any(counter.read() for counter in self._counters)):
+        self._check_early()
+        if not self._is_closed and (self._has_read or any(counter.read() for counter in self._counters)):
             self.close()
             notices.append(Notice(kind="cpu time", text=f"it has read its CPU time, which {self._what}; mosps has the total"))
         if limits := [limit for pid, limit in list(self._limits.items()) if self._may_exceed(pid, limit)]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Any
 
 from mig.kernel import procfs
 from mig.kernel.tracepoints import Counter, Recorder
+from mig.pids.ranges import PidRange, merge
 from mig.tasks import POLL_S, poll
 
 OnFailure = Callable[[OSError], None]
@@ -18,37 +19,84 @@ _LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_
 _ASKS_OR_SETS = "(whence == 0 || (whence == 1 && offset == 0))"
 NOT_CRIU = 'comm != "ld.so"'
 """The filter that omits CRIU, which runs in the guest's cgroup under the name of its loader."""
-_MAX_DESCRIPTORS = 100
-"""The most descriptors in one filter, whose text has to fit in a page."""
+_PROBES = [f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open")]
+_MAX_DESCRIPTORS, _MAX_RANGES = 100, 28
+"""The most descriptors or PID ranges in one filter, whose text has to fit in a page."""
+_MAX_FILTERS = 4
+"""The most filters among which the PIDs are divided."""
 
 
 def record_new_watches(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
     """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
-    return _record(on_failure, _ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
+    return _record(on_failure, _ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=4, wakes=True)
 
 
-def record_probes(cgroup: Path, on_failure: OnFailure) -> list[Recorder]:
-    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2); a process group's is negative."""
-    events = (f"syscalls/sys_enter_{call}" for call in ("kill", "rt_sigqueueinfo", "pidfd_open"))
-    made = (_record(on_failure, event, "pid != 0", ["pid"], cgroup=str(cgroup), pages=1, wakes=True) for event in events)
-    return [recorder for recorder in made if recorder is not None]
+def record_probes(cgroup: Path, own: Iterable[PidRange], on_failure: OnFailure) -> list[Recorder]:
+    """Record the PIDs that are given to kill(2), sigqueue(3) and pidfd_open(2); a process group's is negative.
+
+    Those in the largest of the ranges ``own`` are left out. The result is empty after a failure.
+    """
+    largest = sorted(sorted(merge(own), key=lambda r: -r.size)[: _MAX_RANGES * _MAX_FILTERS])
+    first, rest = largest[:_MAX_RANGES], [largest[at : at + _MAX_RANGES] for at in range(_MAX_RANGES, len(largest), _MAX_RANGES)]
+    spans = {PidRange(ranges[0].first, ranges[-1].last): ranges for ranges in rest}  # each has a filter of its own
+    conditions = [_outside([*first, *spans]), *(f"{_inside(span)}&&{_outside(ranges)}" for span, ranges in spans.items())]
+    with contextlib.ExitStack() as stack:
+        try:
+            made = (Recorder(event, condition, ["pid"], cgroup=str(cgroup), wakes=True) for event in _PROBES for condition in conditions)
+            recorders = [stack.enter_context(contextlib.closing(recorder)) for recorder in made]
+        except OSError as e:
+            on_failure(e)
+            return []
+        stack.pop_all()
+    return recorders
+
+
+def _outside(ranges: list[PidRange]) -> str:
+    """Return the filter for the PIDs and process groups outside ``ranges``."""
+    groups = [(end - r.last, end - r.first) for r in ranges for end in (1 << 32, 1 << 64)]  # the field is the unsigned register
+    return "&&".join(["pid!=0", *(f"(pid<{first}||pid>{last})" for first, last in (*ranges, *groups))])
+
+
+def _inside(r: PidRange) -> str:
+    """Return the filter for the PIDs and process groups in a range."""
+    spans = [r, *((end - r.last, end - r.first) for end in (1 << 32, 1 << 64))]
+    return f"({'||'.join(f'(pid>={first}&&pid<={last})' for first, last in spans)})"
 
 
 def record_parent_death_signals(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
     """Record the signals that are set with ``PR_SET_PDEATHSIG``."""
     condition = f"option == 1 && {NOT_CRIU}"
-    return _record(on_failure, "syscalls/sys_enter_prctl", condition, ["arg2"], cgroup=str(cgroup), pages=1, wakes=True)
+    return _record(on_failure, "syscalls/sys_enter_prctl", condition, ["arg2"], cgroup=str(cgroup), wakes=True)
+
+
+def record_parent_queries(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
+    """Record the calls of getppid(2)."""
+    return _record(on_failure, "syscalls/sys_enter_getppid", NOT_CRIU, [], cgroup=str(cgroup), pages=32)
+
+
+def record_signals_to(cgroup: Path, pid: int, on_failure: OnFailure) -> Recorder | None:
+    """Record the calls of kill(2) for the process ``pid``."""
+    return _record(on_failure, "syscalls/sys_enter_kill", f"pid == {pid}", [], cgroup=str(cgroup), pages=1)
+
+
+def record_execs(tid: int, on_failure: OnFailure) -> Recorder | None:
+    """Record when the thread with the host ID ``tid`` executes a program."""
+    return _record(on_failure, "sched/sched_process_exec", "pid > 0", [], thread=tid, pages=1)
 
 
 async def wait_for_hit(
-    recorder: Recorder | None, since_ns: int, timeout: float | None = None, *, or_until: Callable[[], bool] | None = None
-) -> None:
-    """Wait until ``recorder`` has a hit from ``since_ns`` on, for ``timeout`` seconds, or until polling finds ``or_until`` true."""
-    loop, is_hit = asyncio.get_running_loop(), asyncio.Event()
+    recorder: Recorder | None, timeout: float | None = None, *, or_until: Callable[[], bool] | None = None,
+    wake: asyncio.Event | None = None,
+) -> None:  # fmt: skip
+    """Wait until ``recorder`` has a hit that has not been taken, for ``timeout`` seconds, or until polling finds ``or_until`` true.
+
+    The event ``wake`` ends the wait too, and may be set afterwards.
+    """
+    loop, is_hit = asyncio.get_running_loop(), wake or asyncio.Event()
     for fd in (fds := recorder.fds if recorder is not None else []):
         loop.add_reader(fd, is_hit.set)
     try:
-        if recorder is not None and any(recorder.read(since_ns)):  # adding the descriptor to an epoll has consumed that wake-up
+        if recorder is not None and recorder.has_news:  # adding the descriptor to an epoll has consumed that wake-up
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -61,7 +109,7 @@ async def wait_for_hit(
 def record_seeks(cgroup: Path, fds: Collection[int], on_failure: OnFailure) -> Recorder | None:
     """Record descriptor and ``whence`` of the calls of lseek(2) that ask for or set the offset of at least the descriptors ``fds``."""
     condition = f"{_ASKS_OR_SETS} && {_any_of(fds) if len(fds) <= _MAX_DESCRIPTORS else f'fd >= {min(fds)} && fd <= {max(fds)}'}"
-    return _record(on_failure, _LSEEK, condition, ["fd", "whence"], cgroup=str(cgroup))
+    return _record(on_failure, _LSEEK, condition, ["fd", "whence"], cgroup=str(cgroup), pages=32)
 
 
 def record_redirections(cgroup: Path, fds: Collection[int], on_failure: OnFailure) -> list[Recorder]:

@@ -15,9 +15,9 @@ from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
-from mig.messages.home import Unsent
+from mig.messages.home import Packets, Unsent
 from mig.messages.migration import HomesNetwork
-from mig.network import cell, oversized, sockets
+from mig.network import cell, drops, oversized, sockets
 from mig.network.cell_rules import CellRules
 from mig.tasks import POLL_S, all_of, lasting, poll
 from mig.trust import links
@@ -51,7 +51,7 @@ class CellNetwork:
         self._joining = asyncio.Lock()
         self.stall_reason = ""
         """What :meth:`drain` is waiting for."""
-        self._is_impatient = False
+        self._is_impatient = self._has_dropped = False
         if self.is_homes:  # packets on the host's own network would bypass the output barrier
             links.start_write_behind()
 
@@ -152,10 +152,40 @@ class CellNetwork:
         except OSError as e:
             losses.report(f"a large datagram could not be delivered to it ({e.strerror or e}), and it runs on without that datagram")
 
-    def deafen(self, on: bool) -> None:
+    def take_warnings(self) -> list[str]:
+        """Return the warning that the cell has dropped datagrams of the guest, the first time that it has."""
+        if self._has_dropped or not self.used:
+            return []
+        self._has_dropped = drops.in_cell(self._pid)
+        return [drops.IN_CELL] * self._has_dropped
+
+    def deafen(self, on: bool, *, udp: bool = True) -> None:
         """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.CellRules.deafen`."""
         if self._inside is not None:
-            self._inside.deafen(on)
+            self._inside.deafen(on, udp=udp)
+
+    async def flush(self, ask_home: Callable[[], Awaitable[Packets]], *, receives: bool, leaves: bool) -> bool:
+        """Wait until the datagrams in the tunnel of a frozen guest have arrived, which no one would send again. False after a timeout.
+
+        With ``receives`` that includes those for the guest, of which home must send no more. If it ``leaves``, it includes its own.
+        """
+        sends = leaves and self._joined and drops.sent_in_cell(self._pid) > 0
+        if not self._joined or not (sends or receives):
+            return True
+        began, sent, is_logged = time.monotonic(), None if sends else 0, False
+        while time.monotonic() < began + timeouts.TUNNEL():
+            is_queued = readable(self._device, seconds=0)
+            if sent is None and not is_queued and (here := links.carried(self._tunnel)) is not None:
+                sent = here[0]
+            if (at_home := (await ask_home()).carried) is None or (here := links.carried(self._tunnel)) is None:
+                return False
+            if sent is not None and at_home[1] >= sent and (not receives or here[1] >= at_home[0]):
+                return True
+            if not is_logged:
+                is_logged = True
+                log.info("waiting for the tunnel to deliver its datagrams")
+            await asyncio.sleep(min(_IN_FLIGHT_S, (time.monotonic() - began) / 4))
+        return False
 
     async def finish(self, tell: Tell) -> None:
         """Wait, with a timeout, until the connections that the guest has closed have sent their data, and ``tell`` home the rest."""

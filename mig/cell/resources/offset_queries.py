@@ -10,15 +10,15 @@ import contextlib
 import os
 import re
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from mig.cell.resources import local_calls
 from mig.cell.resources.redirections import STANDARD, Redirections
 from mig.homefs.inode_numbers import may_be
 from mig.homefs.ioctls import only_appends
-from mig.kernel import procfs
-from mig.kernel.tracepoints import Sample
+from mig.kernel import procfs, tracepoints
+from mig.kernel.tracepoints import Recorder, Sample
 from mig.model import SharedFile
 
 _QUERY, _SEEK = ord("0"), ord("0") + (1 << 14)
@@ -26,8 +26,6 @@ _QUERY, _SEEK = ord("0"), ord("0") + (1 << 14)
 _START_UP, _UNFINISHED = re.compile("0{0,6}1{1,3}2{1,3}"), re.compile(r"0{0,6}(1{1,3}2{0,3})?\Z")
 """Python, Perl and PHP ask for the offsets of their standard streams in turn when they start, and do not use them."""
 _MAX_USERS = 4096
-_MAX_REDIRECTIONS = 1000
-"""The number of forks and redirections between two polls of which none is overwritten."""
 
 
 class OffsetQueries:
@@ -38,11 +36,13 @@ class OffsetQueries:
         self._inodes = {f.ino for f in files}
         self._inputs = {f.fd: f.ino for f in files if f.flags & os.O_ACCMODE != os.O_WRONLY}
         self._fds = {0, 1, 2, *(f.fd for f in files)}
-        self._calls = local_calls.record_seeks(cgroup, self._fds, on_failure) if files else None
+        self._places = {(f.fd, f.ino) for f in files}  # where a process has had a shared file
+        groups = ((0,), (1, 2), tuple(self._fds.difference(STANDARD))) if files else ()  # a shell's read floods only the first
+        self._calls = {fds: calls for fds in groups if fds and (calls := local_calls.record_seeks(cgroup, fds, on_failure))}
         has_outputs = any(f.flags & os.O_ACCMODE == os.O_WRONLY for f in files)
         self._redirections = local_calls.record_redirections(cgroup, STANDARD, on_failure) if has_outputs else []
         self._descent = Redirections()
-        self._read_ns = self._redirected_ns = 0
+        self._has_lost_descent = False
         self._pending: dict[int, str] = {}  # by PID: calls that may be the beginning of a start-up
         self._users: dict[int, dict[int, int]] = {}  # by PID: each descriptor's shared inode, or 0, when it was last seen
         self._asked: set[int] = set()
@@ -51,8 +51,8 @@ class OffsetQueries:
     def start(self, pids: Iterable[int]) -> None:
         """Ignore the calls so far, which are CRIU's, and note the descriptors of the restored, still frozen processes."""
         with self._lock:
-            self._new_calls()
-            self._new_redirections()
+            for recorder in self._recorders():
+                recorder.take()
         for pid in pids:
             self.note_user(pid)
         with self._lock:
@@ -61,11 +61,12 @@ class OffsetQueries:
 
     def note_user(self, pid: int) -> None:
         """Note which shared files the process has open, so that its calls can be attributed after its exit."""
-        if self._calls is None or procfs.state(pid) in (None, "Z"):
+        if not self._calls or procfs.state(pid) in (None, "Z"):
             return
         found = self._read_files(pid)
         with self._lock:
             self._users[pid] = self._users.pop(pid, {}) | found
+            self._places |= {(fd, ino) for fd, ino in found.items() if ino}
             if len(self._users) > _MAX_USERS:
                 del self._users[next(iter(self._users))]
 
@@ -73,9 +74,9 @@ class OffsetQueries:
         """Attribute the new calls to files, before the kernel overwrites their records. ``is_last``: the guest makes no more for now."""
         with self._lock:
             calls, self._pending = self._pending, {}
-            for pid, call in self._new_calls():
+            for pid, call in self._new_calls(now := tracepoints.now_ns()):
                 calls[pid] = calls.get(pid, "") + call
-            inferred = self._infer(calls)
+            inferred = self._infer(calls, now)
         for pid, text in calls.items():
             self.note_user(pid)
             with self._lock:
@@ -84,6 +85,8 @@ class OffsetQueries:
                 files = self._users.get(pid) or inferred[pid] | self._inputs
                 fds = {(ord(call) - _QUERY) % (_SEEK - _QUERY) for call in _START_UP.sub("", text)}
                 self._asked |= {files[fd] for fd in fds if files.get(fd)}
+                if self._has_lost_descent and not (self._users.get(pid) or inferred[pid]):
+                    self._suspect(fds)
 
     def take(self, ino: int) -> bool:
         """Return whether the frozen or exited guest has made a call on the file with home's inode number ``ino``, and forget that."""
@@ -96,28 +99,33 @@ class OffsetQueries:
     def close(self) -> None:
         """Stop recording. Idempotent."""
         with self._lock:
-            if self._calls is not None:
-                self._calls.close()
-            while self._redirections:
-                self._redirections.pop().close()
+            for recorder in self._recorders():
+                recorder.close()
 
-    def _infer(self, pids: Iterable[int]) -> dict[int, dict[int, int]]:
+    def _recorders(self) -> list[Recorder]:
+        return [*self._calls.values(), *self._redirections]
+
+    def _suspect(self, fds: Collection[int]) -> None:
+        """Take calls on these descriptors by an unknown process for calls on each shared file that has been seen there."""
+        self._asked |= {ino for fd, ino in self._places if fd in fds}
+
+    def _infer(self, pids: Iterable[int], until_ns: int) -> dict[int, dict[int, int]]:
         """Return the shared files of these processes, as far as they follow from their descent."""
-        if not (calls := self._new_redirections()):
+        taken = [recorder.take(until_ns=until_ns) for recorder in self._redirections]
+        calls, is_overrun = [call for new, _ in taken for call in new], any(is_overrun for _, is_overrun in taken)
+        if not (calls or is_overrun):
             return {pid: self._descent.files(pid) for pid in pids}
-        if is_complete := len(calls) <= _MAX_REDIRECTIONS:
+        unknown = {call.pid for call in calls}
+        if is_overrun:
+            unknown.update(self._descent.keep(procfs.state))
+            self._has_lost_descent, self._descent = True, Redirections()
+        else:
             self._descent.replay(calls)
         inferred = {pid: self._descent.files(pid) for pid in pids}
-        known = self._descent.keep(procfs.state)
-        for pid in {call.pid for call in calls}.difference(known if is_complete else ()):
+        for pid in unknown.difference(self._descent.keep(procfs.state)):
             if procfs.state(pid):
                 self._descent.add(pid, self._read_files(pid))
         return inferred
-
-    def _new_redirections(self) -> list[Sample]:
-        calls = [call for recorder in self._redirections for call in recorder.read(self._redirected_ns)]
-        self._redirected_ns = max([self._redirected_ns, *(call.time_ns + 1 for call in calls)])
-        return calls
 
     def _read_files(self, pid: int) -> dict[int, int]:
         found = {}
@@ -127,7 +135,11 @@ class OffsetQueries:
                 found[fd] = next((ino for ino in self._inodes if d.target.startswith("/") and may_be(d.ino, ino)), 0)
         return found
 
-    def _new_calls(self) -> list[tuple[int, str]]:
-        samples = sorted(self._calls.read(self._read_ns)) if self._calls is not None else []
-        self._read_ns = samples[-1].time_ns + 1 if samples else self._read_ns
-        return [(s.pid, chr(s.values[0] + (_QUERY if s.values[1] == os.SEEK_CUR else _SEEK))) for s in samples]
+    def _new_calls(self, until_ns: int) -> list[tuple[int, str]]:
+        samples: list[Sample] = []
+        for fds, recorder in self._calls.items():
+            new, is_overrun = recorder.take(until_ns=until_ns)
+            samples += new
+            if is_overrun:
+                self._suspect(fds)
+        return [(s.pid, chr(s.values[0] + (_QUERY if s.values[1] == os.SEEK_CUR else _SEEK))) for s in sorted(samples)]

@@ -232,9 +232,12 @@ class OutputOrder:
             if pipe.sent == pipe.delivered:
                 await pipe.changed.wait()
                 continue
+            begun = self._count_segments()
             async with pipe.output.emptied():
                 segment = pipe.sent
                 if segment == pipe.last:
+                    if pipe.is_unread and self._count_segments() > begun:
+                        continue  # the guest has refilled the pipe and turned to another, whose segment waits for that data too
                     self._end_segment(pipe)
                 written = self._tasks.spawn(pipe.output.confirm(Kind.SYNC))
                 await pipe.output.confirm(Kind.STOP)
@@ -244,11 +247,15 @@ class OutputOrder:
             pipe.notify()
         pipe.delivery = None
 
+    def _count_segments(self) -> int:
+        return sum(pipe.last for pipe in self._pipes.values())
+
     def _end_segment(self, pipe: _Pipe) -> None:
-        pipe.is_unread = False
+        """Begin the next segment only for a write whose event is consumed. Any other has its place in the ready list."""
+        is_noted, pipe.is_unread = pipe.is_unread, False
         if self._latest is pipe:
             self._latest = None
-        if pipe.output.is_readable:  # the event of that write may be consumed
+        if is_noted and pipe.output.is_readable:
             self._note_write(pipe)
 
     # -- the relay -------------------------------------------------------------------------------------------------------------

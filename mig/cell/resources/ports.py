@@ -35,6 +35,8 @@ _BUSY_SHARE = 0.05
 """The CPU share for a guest that binds sockets all the time."""
 _EVERY = 16
 """One in this many SYNs is held until the keeper has checked that enough ports are left."""
+_MOST_LASTING = 32
+"""The most ephemeral UDP ports that home reserves, each of which costs it some milliseconds."""
 _TIME_WAIT_S = 60.0
 _BEFORE_DEAF = -450
 _TW_BUCKETS = Path("/proc/sys/net/ipv4/tcp_max_tw_buckets")
@@ -61,6 +63,8 @@ class CellPorts:
         self._pool = portset.of(lent.pool)
         self._parts = contextlib.ExitStack()
         self._bound: set[Bound] = set()
+        self._unconnected: dict[int, float] = {}
+        """When each ephemeral port of an unconnected UDP socket was first seen."""
         self._groups: list[str] = []
         self._counted = (0, 0)
         """Numbers of TCP and UDP sockets at the last report."""
@@ -116,7 +120,8 @@ class CellPorts:
     def _news(self) -> home.PortsUsed | None:
         counts = tcp, udp = self._counts.read()
         datagrams = self._census.bound("udp", connected=True) if udp else set()
-        bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
+        bound = (self._census.bound("tcp") if tcp else set()) | self._lasting(datagrams)
+        bound |= {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
         joined = groups.joined(self._pid) if udp else []
         locks = self._bindings.ports(self._pool)
         self._dirty, self._groups, self._locks = self._dirty or (joined, locks) != (self._groups, self._locks), joined, locks
@@ -137,6 +142,19 @@ class CellPorts:
             tcp=portset.ranges(portset.of_ports(ports | {p for protocol, _, p in bound if protocol == "tcp"})),
             udp=portset.ranges(portset.of_ports(p for _, _, p in datagrams)),
         )  # fmt: skip
+
+    def _lasting(self, datagrams: set[Bound]) -> set[Bound]:
+        """Return the unconnected ones of these UDP endpoints whose ephemeral port has been in use for a while.
+
+        The guest may have chosen such a port itself, for a server or as a lock. A query's socket is closed sooner.
+        """
+        leased = {p for p in datagrams if self._pool >> p[2] & 1}
+        found, now = leased & self._census.bound("udp") if leased else leased, time.monotonic()
+        ports = {port for _, _, port in found}
+        self._unconnected = dict.fromkeys(ports, now) | {port: since for port, since in self._unconnected.items() if port in ports}
+        oldest = sorted((since, port) for port, since in self._unconnected.items() if since <= now - _POLL_S)[:_MOST_LASTING]
+        chosen = {port for _, port in oldest}
+        return {p for p in found if p[2] in chosen}
 
     async def supply(self) -> None:
         """Ask home for more ports as the guest makes connections; does not return.  Raises ``OSError`` where this kernel cannot."""

@@ -6,6 +6,8 @@ program. Home reports such appends at a limited rate. While it may be leaving so
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
 import threading
 import time
@@ -26,19 +28,21 @@ _MAX_IDLE = 16
 _MAX_NAMED = 10
 """The most files that get a warning about ``RWF_APPEND``."""
 _LSEEK, _WRITE, _WRITEV, _CLOSE, _DUP2 = (f"syscalls/sys_enter_{call}" for call in ("lseek", "write", "writev", "close", "dup2"))
-_EXEC = "sched/sched_process_exec"
-_FIELDS = {_LSEEK: ["whence"], _WRITEV: ["vlen"]}
+_EXEC, _SPLIT = "sched/sched_process_exec", "split"
+"""``_SPLIT`` stands for a writev(2) with too many buffers."""
 _INTERVAL_NS = int(REPORT_INTERVAL_S * 1e9)
-_PAGES, _FEW_PAGES, _CALLS_PER_PAGE = 32, 2, 47
-"""The sizes of a recorder, and a number of calls that each page is sure to hold."""
+_PAGES, _FEW_PAGES = 32, 2
+_DRAIN_S = 0.05
+"""Seconds between two checks while home may be leaving appends out. At other times only the first calls matter, which are kept."""
 
 
 class _Watch:
     """The calls of one process on the descriptor number ``fd``."""
 
     def __init__(self, fd: int) -> None:
-        self._conditions = dict.fromkeys((_LSEEK, _WRITE, _WRITEV, _CLOSE), f"fd == {fd}") | {_DUP2: f"newfd == {fd}", _EXEC: "pid > 0"}
-        self._recorders: dict[tuple[int, str], Recorder] = {}  # by thread and tracepoint
+        self._conditions = dict.fromkeys((_LSEEK, _WRITE, _CLOSE), f"fd == {fd}") | {_DUP2: f"newfd == {fd}", _EXEC: "pid > 0"}
+        self._conditions |= {_WRITEV: f"fd == {fd} && vlen <= {MAX_BUFFERS}", _SPLIT: f"fd == {fd} && vlen > {MAX_BUFFERS}"}
+        self._recorders: dict[tuple[int, str], Recorder] = {}  # by thread and kind of call
         self._path, self._is_stale, self._offset_ns = "", False, clocks.monotonic_offset()
         self._read_ns = self._unreported_until_ns = 0
         self._full_ns = 0  # when home's token bucket will be full again
@@ -47,9 +51,14 @@ class _Watch:
         return time.monotonic_ns() - self._offset_ns
 
     @property
+    def follows_writes(self) -> bool:
+        """Whether home may have left an append out since the last check."""
+        return self._read_ns < self._unreported_until_ns
+
+    @property
     def is_idle(self) -> bool:
         """Whether no call can cause a warning before home's next report."""
-        return not self._is_stale and self._read_ns >= self._unreported_until_ns
+        return not (self._is_stale or self.follows_writes)
 
     def report(self, path: str, appender: int, threads: list[int]) -> None:
         """Note home's report of an append to ``path`` that has yet to return. Call :meth:`take` first. Raises ``OSError``."""
@@ -57,44 +66,50 @@ class _Watch:
         self._full_ns = max(self._full_ns, now) + _INTERVAL_NS
         if self._full_ns - now > (REPORT_BURST - 1) * _INTERVAL_NS:
             self._unreported_until_ns = now + _INTERVAL_NS
-        events = [event for event in self._conditions if event != _WRITE or self._unreported_until_ns]
+        events = [event for event in self._conditions if event not in (_WRITE, _WRITEV) or self._unreported_until_ns]
         for tid in {appender, *threads[:_MAX_THREADS]}:
             is_full = tid == appender or len(threads) <= _FEW_THREADS
             for event in events if is_full else (_LSEEK, _CLOSE, _DUP2):
                 pages = 1 if event == _EXEC else _PAGES if is_full else _FEW_PAGES
                 if (old := self._recorders.get((tid, event))) is None or old.pages < pages:
-                    self._recorders[tid, event] = Recorder(event, self._conditions[event], _FIELDS.get(event, ()), thread=tid, pages=pages)
+                    name, fields = _WRITEV if event == _SPLIT else event, ["whence"] if event == _LSEEK else []
+                    self._recorders[tid, event] = Recorder(name, self._conditions[event], fields, thread=tid, pages=pages, keeps_first=True)
                     if old is not None:
                         old.close()
 
     def take(self) -> set[str]:
         """Return the warnings for the calls since the last time."""
-        warnings = set()
-        for call, event in self._new_calls():
-            if event in (_WRITE, _WRITEV):
-                self._is_stale |= call.time_ns < self._unreported_until_ns
-                if self._is_stale and event == _WRITEV and call.values[0] > MAX_BUFFERS:
-                    warnings.add(ioctls.describe_split_append(self._path))
-                continue
-            if self._is_stale and call.values == (os.SEEK_CUR,):
+        warnings, until = set(), self._unreported_until_ns
+        calls, cut_ns = self._new_calls()
+        writes_cut_ns, seeks_cut_ns = min(cut_ns.get(_WRITE, until), cut_ns.get(_WRITEV, until)), cut_ns.get(_LSEEK, until)
+        for call, event in calls:
+            is_write = event in (_WRITE, _WRITEV, _SPLIT)
+            self._is_stale |= (is_write and call.time_ns < until) or writes_cut_ns < min(call.time_ns, until)
+            may_precede_lost_query = is_write and seeks_cut_ns < call.time_ns < until
+            if self._is_stale and event == _SPLIT:
+                warnings.add(ioctls.describe_split_append(self._path))
+            if self._is_stale and (call.values == (os.SEEK_CUR,) or may_precede_lost_query):
                 warnings.add(ioctls.describe_missed_seek(self._path))
-            self._is_stale = False
+            self._is_stale &= is_write
+        if writes_cut_ns < until and _LSEEK in cut_ns:
+            warnings.add(ioctls.describe_missed_seek(self._path))
         return warnings
 
-    def _new_calls(self) -> list[tuple[Sample, str]]:
+    def _new_calls(self) -> tuple[list[tuple[Sample, str]], dict[str, int]]:
+        """Return the calls with their kinds, and for each kind of which some are lost the time up to which none is."""
         calls: list[tuple[Sample, str]] = []
+        cut_ns: dict[str, int] = {}
         is_idle, since, self._read_ns = self.is_idle, self._read_ns, self._now_ns()
         exited = {tid for tid in {tid for tid, _ in self._recorders} if procfs.state(tid) in (None, "Z")}
-        complete_ns = since
         for (tid, event), recorder in list(self._recorders.items()):
-            if not is_idle and (event != _WRITE or since < self._unreported_until_ns):
-                new = [call for call in recorder.read(since) if tid in exited or call.time_ns < self._read_ns]
+            new, is_overrun = recorder.take(until_ns=math.inf if tid in exited else self._read_ns)
+            if not is_idle:
                 calls += [(call, event) for call in new]
-                if len(new) > recorder.pages * _CALLS_PER_PAGE and event not in (_WRITE, _WRITEV):  # a seek or close may be overwritten
-                    complete_ns, self._is_stale = max(complete_ns, new[-1].time_ns), False
+                if is_overrun:
+                    cut_ns[event] = min(cut_ns.get(event, self._read_ns), new[-1].time_ns if new else since)
             if tid in exited:
                 self._recorders.pop((tid, event)).close()
-        return sorted((call, event) for call, event in calls if call.time_ns >= complete_ns)
+        return sorted(calls), cut_ns
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
@@ -113,6 +128,7 @@ class StaleAppends:
         self._flagged: Counter | None = None  # calls with RWF_APPEND
         self._overwritten: set[str] = set()
         self._prune_at = 2 * _MAX_IDLE
+        self._is_draining = False
         self._lock = threading.Lock()
 
     def watch(self, tid: int, fd: int, ino: int) -> None:
@@ -130,6 +146,20 @@ class StaleAppends:
                 watch.report(d.target, tid, threads)
             except OSError as e:
                 self._on_failure(e)
+            if watch.follows_writes and not self._is_draining:
+                with contextlib.suppress(RuntimeError):  # no thread can be started; an overrun causes a warning
+                    threading.Thread(target=self._drain, name="appends", daemon=True).start()
+                    self._is_draining = True
+
+    def _drain(self) -> None:
+        while True:
+            time.sleep(_DRAIN_S)
+            with self._lock:
+                if not (watches := [watch for watch in self._watches.values() if watch.follows_writes]):
+                    self._is_draining = False
+                    return
+                for watch in watches:
+                    self._due |= watch.take()
 
     def watch_flagged(self, cgroup: str, path: str) -> None:
         """Count the guest's calls with ``RWF_APPEND``, now that a write to ``path`` has met others' data beyond the host's end of file.

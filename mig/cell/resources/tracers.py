@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 
+from mig.cell.children.parent_death import DeathSignals
+from mig.cell.children.parent_exit import ParentExit
 from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
-from mig.cell.resources.local_calls import StaleOffsets, record_new_watches, record_parent_death_signals, record_probes
+from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.homefs import ioctls
-from mig.kernel.tracepoints import Counter, Recorder
+from mig.kernel.tracepoints import Counter
 from mig.messages.message import Message
 from mig.messages.migration import KeepersRequest
 from mig.network import reuseport
@@ -31,7 +33,8 @@ class Tracers:
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
-        self.parent_death: Recorder | None = None
+        self.parent_death: DeathSignals | None = None
+        self.parent_exit = ParentExit(self._calls)
         self.binds: BindCalls | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
@@ -42,13 +45,14 @@ class Tracers:
         """Start them before the guest runs. Blocks while another process closes a tracepoint."""
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
         on_failure = self._calls.note_failure
-        self.probes = PidProbes(record_probes(cgroup, on_failure), init, facts, children, tell)
-        self.parent_death = record_parent_death_signals(cgroup, on_failure)
+        self.parent_death = DeathSignals(cgroup, on_failure)
         arrived = singles(pid for pid in (1, facts.ppid, facts.pgid, facts.sid, *facts.tree, *facts.tids) if pid > 0)
-        own = [*arrived, *singles(request.relatives or ()), children.pid_range] if children.pid_range is not None else []
-        self._calls.watch_processes(cgroup, f"/proc/{init}/root/proc", own, is_in_proc=facts.is_in_proc)
+        proc, ranges = f"/proc/{init}/root/proc", [children.pid_range] if children.pid_range is not None else []
+        self.probes = PidProbes(cgroup, proc, [*arrived, *ranges], tell, on_failure)
+        own = [*arrived, *singles(request.relatives or ()), *ranges] if ranges else []
+        self._calls.watch_processes(cgroup, proc, own, is_in_proc=facts.is_in_proc)
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
-        self._calls.watch_signals(cgroup, facts, request.relatives or ())
+        self._calls.watch_signals(cgroup, prepared.cell.spec, request.relatives or ())
         self.cpu_clocks.prepare(cgroup, max(facts.cpu_s, request.cpu_s or 0.0))
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
@@ -64,6 +68,8 @@ class Tracers:
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
         self._calls.add_own([pids])
+        if self.probes is not None:
+            self.probes.add_own(pids)
 
     def add_relatives(self, pids: Iterable[int]) -> None:
         """Note the other processes of a part's job, which have placeholders in its cell."""
@@ -73,7 +79,7 @@ class Tracers:
         """Note that these processes leave the cell as the descendants of a part."""
         self._calls.remove_own(pids)
         if self.probes is not None:
-            self.probes.on_split(pids)
+            self.probes.remove_own(pids)
 
     def add_root_link(self) -> None:
         """Note that the guest has read or followed a symbolic link to /."""
@@ -85,12 +91,13 @@ class Tracers:
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
-        return [*self._calls.take(), *map(ioctls.describe_missed_seek, self.stale_offsets.take()), *self.stale_appends.take()]
+        seeks = map(ioctls.describe_missed_seek, self.stale_offsets.take())
+        return [*self._calls.take(), *seeks, *self.stale_appends.take(), *self.parent_exit.take()]
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
-        for tracer in (self._calls, *optional, self.cpu_clocks, self.stale_offsets):
+        for tracer in (self._calls, *optional, self.parent_exit, self.cpu_clocks, self.stale_offsets):
             if tracer is not None:
                 tracer.close()

@@ -71,13 +71,13 @@ class WatchMonitor:
     def __init__(self, added: Recorder | None, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
         self._root, self._device, self._tell = root, device, tell
         self._added = added
-        self._added_ns = 0  # the time up to which those records have been read
+        self._highest: dict[int, int] = {}  # by PID: the last watch descriptor that it has got
         self._unseen: set[tuple[int, int]] = set()  # added during the last scan, which has not found them
         self._watches: list[Watch] = []
         self._undelivered: list[Missed] = []
         self._replayed: dict[Missed, float] = {}  # when
         self._scanned_at = time.monotonic()  # the guest brings no watches along
-        self._has_watched = False
+        self._has_watched = self._has_added = False
         self._warnings: dict[str, str] = {}  # by subject: each is reported once, so that a recursive watcher floods no log
         self._reported: set[str] = set()
         self._cpu_s = 0.0
@@ -87,10 +87,10 @@ class WatchMonitor:
         """Poll until cancelled, and also as soon as the guest adds a watch."""
         while True:
             interval = max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD)
-            if self._added is None or self._added_ns or self._has_watched:
-                await local_calls.wait_for_hit(self._added, self._added_ns, interval)
+            if self._added is None or self._has_added or self._has_watched:
+                await local_calls.wait_for_hit(self._added, interval)
             else:
-                await local_calls.wait_for_hit(self._added, 0, or_until=self._skip_scan)
+                await local_calls.wait_for_hit(self._added, or_until=self._skip_scan)
             if not await self._check(guest.pids):
                 return
             await asyncio.sleep(self._cpu_s)  # a guest that adds watches all the time gets at most half a CPU for that
@@ -99,7 +99,7 @@ class WatchMonitor:
         """Count a scan as done if the guest has never added a watch. Return whether a real one is needed."""
         assert self._added is not None
         now = time.monotonic()
-        if not (has_added := any(self._added.read())):
+        if not (has_added := self._added.has_news):
             self._scanned_at = now
         return has_added
 
@@ -173,9 +173,15 @@ class WatchMonitor:
 
     def _take_added(self) -> set[tuple[int, int]]:
         """Return the process and number of each watch that was added since the last call."""
-        samples = list(self._added.read(self._added_ns)) if self._added is not None else []
-        self._added_ns = max((sample.time_ns + 1 for sample in samples), default=self._added_ns)
-        return {(sample.pid, sample.values[0]) for sample in samples}
+        samples, is_overrun = self._added.take() if self._added is not None else ([], False)
+        added = {(sample.pid, sample.values[0]) for sample in samples}
+        for pid, last in dict(sorted(added)).items():
+            if is_overrun:  # the kernel numbers the watches in turn
+                added |= {(pid, wd) for wd in range(self._highest.get(pid, 0) + 1, last)}
+            self._highest[pid] = max(last, self._highest.get(pid, 0))
+        if added:
+            self._has_added, self._highest = True, {pid: wd for pid, wd in self._highest.items() if procfs.state(pid)}
+        return added
 
     def _check_ended(self, ended: list[Watch], missed: list[Missed]) -> None:
         """Warn if a watch has ended while an event for it was on its way, unless the guest has just had the same event."""

@@ -104,6 +104,11 @@ class LazyMemory:
             self.whole(figures)
 
     @property
+    def lacks_memory(self) -> bool:
+        """Whether pages cannot be installed for now, because this node or the guest's cgroup is out of memory."""
+        return self._pager is not None and self._pager.lacks_memory
+
+    @property
     def done(self) -> bool:
         """Whether all pages have been installed in the guest."""
         return self._pager is None or self._pager.arrived.is_set()

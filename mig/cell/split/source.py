@@ -201,7 +201,9 @@ class SplitSource(HostSource):
             await reach(Fault.BEFORE_REPLACED)
             await robust_locks.disown(self.group.procs(), self.carrier)
             await self.carrier.serve()
-            self.keeper.tracers.on_split(set(self._numbers().values()) - {self.facts.pid})
+            descendants = set(self._numbers().values()) - {self.facts.pid}
+            self.keeper.children.split_off |= descendants
+            self.keeper.tracers.on_split(descendants)
             for pid in set(self.group.procs()) - {self.pid}:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

@@ -7,6 +7,7 @@ guest is frozen.
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import os
 from collections.abc import Iterable
@@ -76,16 +77,21 @@ def is_homes(name: str) -> bool:
     return name.startswith("/dev/shm/") or (name.startswith("/") and not name.startswith(_OWN))
 
 
-def look_up(root: str, names: Iterable[str]) -> None:
-    """Look up ``names`` below ``root`` to fill the dentry cache.  Errors are left for CRIU to report."""
+def look_up(root: str, names: Iterable[str]) -> list[str]:
+    """Look up ``names`` below ``root`` to fill the dentry cache.  Returns those that failed with ESTALE, and ignores other errors."""
+    stale = []
     with contextlib.suppress(OSError):
         top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             for name in itertools.islice(names, NAMES):
-                with contextlib.suppress(OSError, ValueError):
+                try:
                     os.close(syscalls.open_in_root(top, name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+                except (OSError, ValueError) as e:
+                    if isinstance(e, OSError) and e.errno == errno.ESTALE:
+                        stale.append(name)
         finally:
             os.close(top)
+    return stale
 
 
 def read(root: str, pieces: Pieces) -> None:

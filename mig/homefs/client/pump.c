@@ -3,48 +3,120 @@
  * Notifications need their own connection: to invalidate an entry the kernel takes the directory's lock, whose holder may be waiting for a
  * reply queued behind the notification. They need their own thread too: to invalidate a page, the kernel waits for a pending read of it.
  * That thread must not wait for the interpreter lock, because programs at home wait for its acknowledgements.
+ *
+ * A second thread invalidates the entries, and acknowledges the barriers that follow them. So the other notifications never wait for a
+ * directory's lock, and the reply to its holder can wait for them (NOTIFY_INODE_BARRIER).
  */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <linux/fuse.h>
+#include <pthread.h>
 #include <stdatomic.h>
+#include <stddef.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { MAX_MESSAGE = (1 << 20) + (64 << 10), NOTIFY_BARRIER = 0, NOTIFY_RENAMED = 4096, BARRIER_ACK = 1, GENERATIONS = 1 << 14 };
+enum { MAX_MESSAGE = (1 << 20) + (64 << 10), GENERATIONS = 1 << 14 };
+enum { NOTIFY_BARRIER = 0, NOTIFY_RENAMED = 4096, NOTIFY_INODE_BARRIER = 4097, BARRIER_ACK = 2, INODE_BARRIER_ACK = 3 };
+
+enum { MAX_QUEUED = 16 << 20, STACK = 256 << 10 }; /* bytes */
 
 struct shared {
 	uint64_t mount;
 	_Atomic uint32_t generations[GENERATIONS], total;
 }; /* as in mig/relay/cache.c */
 
+struct queued {
+	struct queued *next;
+	struct fuse_out_header head; /* the rest of the message follows */
+};
+
+struct pump {
+	int device, connection, renamed;
+	struct shared *shared;
+	pthread_mutex_t lock; /* for the following, which are the second thread's queue */
+	pthread_cond_t changed;
+	struct queued *first, *last; /* a message stays here until it is done */
+	size_t bytes;
+	int has_ended;
+};
+
+static int acknowledge(const struct pump *p, char ack)
+{
+	return send(p->connection, &ack, 1, MSG_NOSIGNAL) == 1;
+}
+
 /* Handle one message: acknowledge a barrier, queue a renamed path, or write a notification to the kernel. Returns 0 if the connection or
  * the mount has ended. */
-static int forward(int device, int connection, int renamed, struct shared *shared, const struct fuse_out_header *head, const char *message)
+static int forward(const struct pump *p, const struct fuse_out_header *head, const char *message)
 {
 	uint64_t node;
-	if (head->error == NOTIFY_BARRIER && !head->unique)
-		return send(connection, &(char){BARRIER_ACK}, 1, MSG_NOSIGNAL) == 1;
+	if ((head->error == NOTIFY_BARRIER || head->error == NOTIFY_INODE_BARRIER) && !head->unique)
+		return acknowledge(p, head->error == NOTIFY_BARRIER ? BARRIER_ACK : INODE_BARRIER_ACK);
 	if (head->error == NOTIFY_RENAMED && !head->unique) { /* a path that does not fit is still looked up, after the signal */
-		send(renamed, message + sizeof *head, head->len - sizeof *head, MSG_DONTWAIT | MSG_NOSIGNAL);
+		send(p->renamed, message + sizeof *head, head->len - sizeof *head, MSG_DONTWAIT | MSG_NOSIGNAL);
 		return 1;
 	}
 	if (head->error == FUSE_NOTIFY_INVAL_INODE && head->len >= sizeof *head + sizeof node) {
 		memcpy(&node, message + sizeof *head, sizeof node);
-		shared->total++; /* first: the relay reads it last */
-		shared->generations[node % GENERATIONS]++;
+		p->shared->generations[node % GENERATIONS] = ++p->shared->total; /* the total first: the relay reads it last */
 	}
-	return write(device, message, head->len) >= 0 || errno == ENOENT || errno == EINVAL; /* the node is not cached */
+	return write(p->device, message, head->len) >= 0 || errno == ENOENT || errno == EINVAL; /* the node is not cached */
 }
 
-static void forward_all(int device, int connection, int renamed, struct shared *shared, char *buffer)
+/* The second thread. After a failure it only empties the queue. */
+static void *forward_queued(void *pump)
+{
+	struct pump *p = pump;
+	int works = 1;
+	pthread_mutex_lock(&p->lock);
+	while (p->first || !p->has_ended) {
+		struct queued *q = p->first;
+		if (!q) {
+			pthread_cond_wait(&p->changed, &p->lock);
+			continue;
+		}
+		pthread_mutex_unlock(&p->lock);
+		if (works && !(works = forward(p, &q->head, (const char *)&q->head)))
+			shutdown(p->connection, SHUT_RDWR); /* ends the first thread */
+		pthread_mutex_lock(&p->lock);
+		p->first = q->next, p->bytes -= q->head.len;
+		free(q);
+		pthread_cond_broadcast(&p->changed);
+	}
+	pthread_mutex_unlock(&p->lock);
+	return NULL;
+}
+
+/* Forward a message, or queue it if it invalidates an entry or must follow one. Returns 0 as forward does, or without memory. */
+static int dispatch(struct pump *p, const struct fuse_out_header *head, const char *message)
+{
+	struct queued *q = NULL;
+	pthread_mutex_lock(&p->lock);
+	int follows = p->first && (head->error == NOTIFY_BARRIER || head->error == NOTIFY_RENAMED);
+	int is_queued = follows || head->error == FUSE_NOTIFY_INVAL_ENTRY;
+	while (is_queued && p->bytes > MAX_QUEUED)
+		pthread_cond_wait(&p->changed, &p->lock);
+	if (is_queued && (q = malloc(sizeof *q + head->len))) {
+		q->next = NULL;
+		memcpy((char *)q + offsetof(struct queued, head), message, head->len);
+		*(p->first ? &p->last->next : &p->first) = q;
+		p->last = q, p->bytes += head->len;
+		pthread_cond_broadcast(&p->changed);
+	}
+	pthread_mutex_unlock(&p->lock);
+	return is_queued ? q != NULL : forward(p, head, message);
+}
+
+static void forward_all(struct pump *p, char *buffer)
 {
 	struct fuse_out_header head;
 	for (size_t have = 0;;) {
-		ssize_t n = read(connection, buffer + have, MAX_MESSAGE - have);
+		ssize_t n = read(p->connection, buffer + have, MAX_MESSAGE - have);
 		if (n <= 0)
 			return;
 		size_t at = 0;
@@ -54,26 +126,46 @@ static void forward_all(int device, int connection, int renamed, struct shared *
 				return;
 			if (have - at < head.len)
 				break;
-			if (!forward(device, connection, renamed, shared, &head, buffer + at))
+			if (!dispatch(p, &head, buffer + at))
 				return;
 		}
 		memmove(buffer, buffer + at, have -= at);
 	}
 }
 
+/* Run both threads. Returns 0, or the errno for which the second could not start. */
+static int run(struct pump *p, char *buffer)
+{
+	pthread_attr_t attributes;
+	pthread_t second;
+	pthread_attr_init(&attributes);
+	pthread_attr_setstacksize(&attributes, STACK);
+	int error = pthread_create(&second, &attributes, forward_queued, p);
+	pthread_attr_destroy(&attributes);
+	if (error)
+		return error;
+	forward_all(p, buffer);
+	pthread_mutex_lock(&p->lock);
+	p->has_ended = 1;
+	pthread_cond_broadcast(&p->changed);
+	pthread_mutex_unlock(&p->lock);
+	return pthread_join(second, NULL);
+}
+
 /* Forward notifications until the connection or the mount ends. `generations` is the relay's shared memory, and `renamed` a packet socket.
  * The calling thread must block all signals. Returns 0, or the errno for which it could not begin. */
 int pump_notifications(int device, int connection, int generations, int renamed)
 {
-	struct shared *shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, generations, 0);
-	if (shared == MAP_FAILED)
+	struct pump p = {device, connection, renamed, .lock = PTHREAD_MUTEX_INITIALIZER, .changed = PTHREAD_COND_INITIALIZER};
+	p.shared = mmap(NULL, sizeof *p.shared, PROT_READ | PROT_WRITE, MAP_SHARED, generations, 0);
+	if (p.shared == MAP_FAILED)
 		return errno;
 	char *buffer = mmap(NULL, MAX_MESSAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	int error = buffer == MAP_FAILED ? errno : 0;
 	if (!error) {
-		forward_all(device, connection, renamed, shared, buffer);
+		error = run(&p, buffer);
 		munmap(buffer, MAX_MESSAGE);
 	}
-	munmap(shared, sizeof *shared);
+	munmap(p.shared, sizeof *p.shared);
 	return error;
 }

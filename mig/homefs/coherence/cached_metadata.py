@@ -52,6 +52,20 @@ class CachedMetadata(NodeIndex):
         """Return until when (monotonic) the host may cache these nodes, or entries in them, as installed software; else 0."""
         return max((node.installed_until for node in map(self.by_id.get, numbers) if node is not None), default=0.0)
 
+    def stale_for(self, numbers: Iterable[int]) -> float:
+        """Return for how many seconds a host that misses an invalidation of these nodes may use stale data.
+
+        Installed software counts only if it has changed, because a mere open or mount at home invalidates it too.
+        """
+        now, longest_s = time.monotonic(), self._validity.installed_s + ARRIVED_S
+        with self._lock:
+            for node in map(self.by_id.get, numbers):
+                if node is None or node.installed_until + ARRIVED_S < now:
+                    continue
+                if self._stale.may_be_cached(node.id) or (st := self._stat(node)) is None or time.time() - st.st_ctime < longest_s:
+                    return longest_s
+        return self._validity.usual_s + ARRIVED_S
+
     def installed_nodes(self) -> set[int]:
         """Return the nodes that the host may still cache as installed software, and their directories."""
         now = time.monotonic()
@@ -62,6 +76,10 @@ class CachedMetadata(NodeIndex):
         """Return whether the host has the entry and attributes of ``name`` for so long that a listing need not renew them."""
         node = self.by_id.get(self._entries.node((directory, name)))
         return node is not None and node.attrs_until > time.monotonic() + self._validity.stable_s
+
+    def cached_child(self, directory: int, name: bytes) -> int:
+        """Return the node that the host may have cached for ``name``, or 0."""
+        return self._entries.node((directory, name))
 
     def check_not_stale(self, node: Node) -> None:
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""

@@ -14,13 +14,13 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import re
 import threading
 import time
 from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.homefs import threads
+from mig.homefs.coherence import installed
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.event_thread import EventThread
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
@@ -45,8 +45,6 @@ descriptor.
 """
 DOUBT_S = 10.0
 """Seconds after which a shared file is scanned for again, because a reported open may have failed."""
-_INSTALLED = re.compile(r"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
-"""Paths of the system's programs, and of libraries."""
 
 Revoke = Callable[[Key, Callable[[], None]], None]
 """A function that invalidates a file's cache on every host and then calls its second argument, in any thread."""
@@ -325,7 +323,7 @@ class SharingTracker:
         try:
             if openers.take_lease(fd, named=len(self._fds) > FEW):
                 use.lease = fd
-                if _INSTALLED.match(os.readlink(f"/proc/self/fd/{fd}")):
+                if installed.is_widely_read(fd):
                     self._forget(use, fd)
                 else:
                     use.writing = use.found = 0
@@ -429,7 +427,7 @@ class SharingTracker:
                 self._opened(use.key, path, e.pid)
 
         self._drop(use.key, allow, path if writes or use.mappers else "")
-        if not writes:
+        if not writes and e.pid:  # 0: it is outside our PID namespace, where no scan finds it
             self._may_map(use, e.pid)
 
     def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState, allow: Once) -> None:

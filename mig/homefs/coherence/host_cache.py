@@ -5,6 +5,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 
 * A missing name is revoked by the inotify event of its directory.  So is a listing (:mod:`.listings`), which covers all other names.
 * A permitted access(2) is revoked by any event of the directory or file itself.
+* So is an absent extended attribute (:mod:`.xattrs`).
 * An open of a code file or program is revoked by the next event of the file itself (:mod:`.file_watches`).  No lease is held for it, so
   programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.  Until then the
   guest may have it mapped, so a change invalidates its pages too.
@@ -36,6 +37,7 @@ from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.listings import ListingLayer
 from mig.homefs.coherence.readdir_cache import ReaddirCacheLayer
+from mig.homefs.coherence.xattrs import XattrLayer
 from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.node import Version, settled, version
@@ -112,7 +114,7 @@ class HostCacheLayer:
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
         own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir, p.OPENDIR: self._opendir}
         own[p.RELEASEDIR] = self._release
-        table = self._directories.wrap(table)
+        table = self._directories.wrap(XattrLayer(self._o, self._track_access, lambda: self._policy.opens).wrap(table))
         return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:

@@ -7,15 +7,19 @@ while the host is unreachable.  ``/usr`` and ``/opt`` themselves keep the usual 
 from __future__ import annotations
 
 import os
+import re
 import stat
 import time
 
 from mig.homefs.node import Node
 from mig.homefs.node_index import ROOT_ID
+from mig.homefs.special.code_files import is_code
 
 QUIET_S = 600.0
 """Seconds for which a file or directory must have been unchanged."""
 _OTHERS_WRITE, _EXECUTABLE = 0o022, 0o111
+_LIBRARY = re.compile(rb"/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
+_SYSTEM = re.compile(rb"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/")
 
 
 def is_top(directory: Node) -> bool:
@@ -43,3 +47,18 @@ def is_installed(node: Node, st: os.stat_result) -> bool:
     if not stat.S_ISLNK(st.st_mode) and st.st_mode & _OTHERS_WRITE:
         return False
     return not node.regular or node.is_code or node.name.endswith(b".py") or bool(st.st_mode & _EXECUTABLE)
+
+
+def is_widely_read(fd: int) -> bool:
+    """Return whether so many programs at home may open the file ``fd`` that they must not wait for the server's permission.
+
+    These are libraries, and in system directories all but data that belongs to a user or has changed lately.
+    """
+    path = os.readlink(b"/proc/self/fd/%d" % fd)
+    if _LIBRARY.match(path):
+        return True
+    if not _SYSTEM.match(path):
+        return False
+    st = os.fstat(fd)
+    is_at_rest = not st.st_uid and time.time() - st.st_mtime >= QUIET_S
+    return is_at_rest or bool(st.st_mode & _EXECUTABLE) or is_code(os.path.basename(path), ())

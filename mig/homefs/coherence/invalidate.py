@@ -24,6 +24,10 @@ from mig.homefs import protocol as p
 log = logging.getLogger(__name__)
 
 BARRIER = p.OUT_HEADER.pack(p.OUT_HEADER.size, p.NOTIFY_BARRIER, 0)
+_INODE_BARRIER = p.OUT_HEADER.pack(p.OUT_HEADER.size, p.NOTIFY_INODE_BARRIER, 0)
+_REMAINDERS = 1024
+_CHECK_S = 0.25
+"""Seconds between checks for overdue replies while an invalidation is unacknowledged."""
 
 
 def stale_file(node: int, *, attributes_only: bool = False) -> bytes:
@@ -60,16 +64,25 @@ class _Sent:
     then: Callable[[bool], None] | None
     in_order: bool
     answers: list[Callable[[], None]] = field(default_factory=list)
+    overtakes: bool = False  # it is behind entry invalidations, and has an inode barrier too
+    is_applied: bool = False  # that has been acknowledged
+    locked_answers: list[Callable[[], None]] = field(default_factory=list)  # they wait only for that
     done: threading.Event | None = None
     at: float = field(default_factory=time.monotonic)
 
 
 class Invalidator:
-    """The sender of one mount's invalidations, which also holds back replies until the host has acknowledged them."""
+    """The sender of one mount's invalidations, which also holds back replies until the host has acknowledged them.
 
-    def __init__(self) -> None:
+    ``stale_for`` returns for how many seconds a host that misses an invalidation of the given nodes may use stale data.
+    """
+
+    def __init__(self, stale_for: Callable[[Iterable[int]], float]) -> None:
+        self._stale_for = stale_for
         self._sock: socket.socket | None = None
         self._sent: deque[_Sent] = deque()
+        self._is_host_old = False
+        self._sent_at: dict[int, float] = {}  # monotonic: the last invalidation of the nodes with each remainder
         self._lock = threading.Lock()
 
     def connected(self, sock: socket.socket) -> None:
@@ -83,16 +96,14 @@ class Invalidator:
         poll.register(sock, select.POLLIN)
         try:
             while True:
-                if not poll.poll(timeouts.NOTICED() * 1000):
+                if not poll.poll((_CHECK_S if self._sent else timeouts.NOTICED()) * 1000):
                     self._release_overdue()
                     continue
                 done = sock.recv(64)
                 if not done:
                     break
-                for _ in done:
-                    with self._lock:
-                        sent = self._sent.popleft()
-                    _finish(sent, True)
+                for ack in done:
+                    self._acknowledged(ack)
         except (OSError, IndexError) as e:
             log.info("the connection for invalidations ended: %s", e)
         finally:
@@ -103,6 +114,19 @@ class Invalidator:
             for sent in left:
                 _finish(sent, False)
 
+    def _acknowledged(self, ack: int) -> None:
+        """Send the replies that wait for the barrier which ``ack`` answers.  Raises ``IndexError`` if there is none."""
+        if ack != p.INODE_BARRIER_ACK:
+            with self._lock:
+                sent, self._is_host_old = self._sent.popleft(), ack == p.OLD_BARRIER_ACK
+            return _finish(sent, True)
+        with self._lock:
+            if (batch := next((s for s in self._sent if s.overtakes and not s.is_applied), None)) is None:
+                raise IndexError("no inode barrier was sent")
+            answers, batch.locked_answers, batch.is_applied = batch.locked_answers, [], True
+        for answer in answers:
+            answer()
+
     def notify(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
         """Send ``messages``.  ``then`` is called once, in any thread: with True when the host has processed them, with False if it is
         gone.
@@ -112,9 +136,11 @@ class Invalidator:
         sent = _Sent(list(messages), then, in_order)
         with self._lock:
             if self._sock is not None:
+                sent.overtakes = in_order and not all(s.in_order for s in self._sent)
                 self._sent.append(sent)
+                self._sent_at.update((_node(message) % _REMAINDERS, sent.at) for message in sent.messages)
                 try:
-                    self._sock.sendall(b"".join([*sent.messages, BARRIER]))
+                    self._sock.sendall(b"".join([*sent.messages, _INODE_BARRIER * sent.overtakes, BARRIER]))
                     return
                 except OSError:
                     if sent not in self._sent:
@@ -138,10 +164,14 @@ class Invalidator:
         with self._lock:
             return not all(s.in_order for s in self._sent)
 
-    def pending_nodes(self) -> set[int]:
-        """Return the nodes that the unacknowledged invalidations name."""
+    def pending_nodes(self, *, entries_only: bool = False) -> set[int]:
+        """Return the nodes that the unacknowledged invalidations name.  ``entries_only``: see :attr:`waiting_for_entries`."""
         with self._lock:
-            return {_node(message) for sent in self._sent for message in sent.messages}
+            return {_node(message) for sent in self._sent if not (entries_only and sent.in_order) for message in sent.messages}
+
+    def may_have_invalidated(self, node: int, since: float) -> bool:
+        """Return whether an invalidation of ``node`` may have been sent after the monotonic time ``since``."""
+        return self._sent_at.get(node % _REMAINDERS, 0.0) >= since
 
     def after(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer``, now or in another thread, once the host has acknowledged the invalidations sent so far.
@@ -150,10 +180,18 @@ class Invalidator:
         """
         if self._sent:
             with self._lock:
-                if waits := list(itertools.takewhile(lambda s: s.in_order, self._sent)) if locked else self._sent:
-                    waits[-1].answers.append(answer)
+                if (last := self._last_awaited(locked=locked)) is not None:
+                    (last.locked_answers if locked else last.answers).append(answer)
                     return
         answer()
+
+    def _last_awaited(self, *, locked: bool) -> _Sent | None:
+        """Return the last batch for which a reply must wait, if any.  Needs the lock."""
+        if not locked:
+            return self._sent[-1] if self._sent else None
+        choose = itertools.takewhile if self._is_host_old else filter
+        waits = list(choose(lambda s: s.in_order, self._sent))
+        return waits[-1] if waits and not waits[-1].is_applied else None
 
     def wait(self, timeout_s: float, cached_until: Callable[[Iterable[int]], float]) -> None:
         """Block until the host has acknowledged the invalidations sent so far, or until what they concern has timed out there.
@@ -169,12 +207,17 @@ class Invalidator:
             done.wait(cached_until(self.pending_nodes()) + timeout_s - time.monotonic())
 
     def _release_overdue(self) -> None:
-        """Send the replies that have been held back too long, because the host may need them to finish an invalidation."""
+        """Send the replies whose invalidations concern only what has timed out.  The host may need them to finish an invalidation."""
         with self._lock:
-            held = [s for s in self._sent if s.answers and time.monotonic() - s.at > timeouts.NOTICED()]
-            answers = [a for s in held for a in s.answers]
+            if not any(s.answers or s.locked_answers for s in self._sent):
+                return
+        now = time.monotonic()  # first: a later invalidation is not among these nodes
+        sent_before = now - max(timeouts.NOTICED(), self._stale_for(self.pending_nodes()))
+        with self._lock:
+            held = [s for s in self._sent if s.at < sent_before]
+            answers = [a for s in held for a in s.locked_answers + s.answers]
             for s in held:
-                s.answers = []
+                s.answers, s.locked_answers = [], []
         if answers:
             log.warning("%d replies are sent although the host has not acknowledged earlier invalidations", len(answers))
         for answer in answers:
@@ -184,7 +227,7 @@ class Invalidator:
 def _finish(sent: _Sent, done: bool) -> None:
     if sent.then is not None:
         sent.then(done)
-    for answer in sent.answers:
+    for answer in sent.locked_answers + sent.answers:
         answer()
     if sent.done is not None:
         sent.done.set()

@@ -10,13 +10,14 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from mig import timeouts
 from mig.homefs import threads
 from mig.homefs.callers import RENAMED, AskCaller
 from mig.homefs.coherence.invalidate import Invalidator, renamed
 from mig.homefs.request import InOrder
+from mig.homefs.threads import Once
 
 
 class RenamedDirectories:
@@ -30,14 +31,17 @@ class RenamedDirectories:
         self._ask, self._in_order, self._invalidator, self._warn = ask, in_order, invalidator, warn
         self._lock = threading.Lock()
         self._paths: list[str] = []  # until they have been looked up
+        self._old_paths: list[str] = []  # of the same directories
+        self._locking: dict[Once, int] = {}  # waiting replies, each with the directory whose lock its request holds
         self._waiting: list[Callable[[], None]] = []
         self._until = 0.0
         self.are_pending = False
 
-    def add(self, path: str = "", *, until: float = 0.0) -> None:
-        """Have the keeper look up ``path``, or wait for a dentry that times out at the monotonic time ``until``."""
+    def add(self, path: str = "", old: str = "", *, until: float = 0.0) -> None:
+        """Have the keeper look up ``path``, which was ``old``, or wait for a dentry that times out at the monotonic time ``until``."""
         with self._lock:
             self._paths += [path] * bool(path)
+            self._old_paths += [old] * bool(path)
             self._until = max(self._until, until)
             is_first, self.are_pending = not self.are_pending, True
         if is_first:
@@ -49,6 +53,37 @@ class RenamedDirectories:
             if self.are_pending:
                 return self._waiting.append(then)
         then()
+
+    def after_if_unrelated(self, node: int, directory: str, then: Callable[[], None]) -> None:
+        """Like :meth:`after`, for a reply under the lock of ``node``, whose path is ``directory``.
+
+        It does not wait if a lookup, or an invalidation before that, may need this lock. The wait is bounded, because they may also need
+        one whose holder waits for this one.
+        """
+        prefix, once = f"{directory.rstrip('/')}/", Once(then)
+        with self._lock:
+            if may_wait := self._paths and not any(path.startswith(prefix) for path in self._paths + self._old_paths):
+                self._locking[once] = node
+        if not may_wait:
+            return then()
+        cancel = threads.start("renames", once, after_s=timeouts.NOTICED())
+
+        def done() -> None:
+            cancel()
+            with self._lock:
+                del self._locking[once]
+            once()
+
+        self.after(done)
+        if node in self._invalidator.pending_nodes(entries_only=True):
+            once()
+
+    def unlock(self, directories: Collection[int]) -> None:
+        """Send the replies that wait under the locks of ``directories``, in which entries are being invalidated."""
+        with self._lock:
+            answers = [once for once, node in self._locking.items() if node in directories]
+        for answer in answers:
+            answer()
 
     def passes_through(self, directory: str) -> bool:
         """Return whether a pending lookup may need a reply about the path ``directory``."""
@@ -72,7 +107,7 @@ class RenamedDirectories:
             if paths:
                 self._look_up(paths)
             with self._lock:
-                del self._paths[: len(paths)]
+                del self._paths[: len(paths)], self._old_paths[: len(paths)]
             time.sleep(max(0.0, until - time.monotonic()))
             for then in waiting:
                 then()

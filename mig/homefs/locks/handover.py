@@ -125,6 +125,8 @@ class GuestLocks:
         """The closes that may have been caused by the death of the guest's cell (:mod:`.killed_cell`)."""
         self._mounts: list[MountLocks] = []
         self._old: list[OldLocks] = []
+        self._has_begun = False
+        """Whether a handover has begun. Without one, the locks of all mounts are the guest's own, not a copy's."""
         self._left: list[OldLocks] = []
         """Locks of a mount that ended unexpectedly, kept because its guest may be restarted."""
         self._ours: frozenset[int] = frozenset()
@@ -153,7 +155,7 @@ class GuestLocks:
         """Begin a move from home by recording the locks of the frozen processes ``pids``.  ``locked``: whether any of them holds one."""
         with self.lock:
             self._end()
-            self.originals = frozenset(pids)
+            self.originals, self._has_begun = frozenset(pids), True
             self._ours |= self.originals
             self._old = list(_of_processes(pids)) if locked else []
             self._watches = list(_watch_write_locks(pids)) if locked else []
@@ -179,7 +181,7 @@ class GuestLocks:
         with self.lock:
             self._finish(self._watches[:])
             before, left = [replace(o, heir=None, promised=[]) for o in self._old if o.fd >= 0], self._left
-            self._old, self._left, self.originals = [], [], frozenset()
+            self._old, self._left, self.originals, self._has_begun = [], [], frozenset(), True
             for m in self._mounts:
                 if old := m.old_locks():
                     m.leaving = True
@@ -232,6 +234,8 @@ class GuestLocks:
     def abort_move(self) -> int:
         """Abort the move: drop the copy's locks and reacquire the source's.  Returns how many were lost to other processes."""
         with self.lock:
+            if not self._has_begun:
+                return 0
             for m in self._mounts:
                 if not m.leaving:
                     m.drop()
@@ -248,7 +252,7 @@ class GuestLocks:
     def _end(self) -> None:
         self._finish(self._watches[:])
         _close(self._old)
-        self._old, self.originals = [], frozenset()
+        self._old, self.originals, self._has_begun = [], frozenset(), False
 
     # -- descriptions that processes at home have as well --------------------------------------------------------------------------
 

@@ -56,7 +56,7 @@ class OpenNameLayer:
             return inner(r)
         if r.cache & p.IS_ANSWERED or (op in _HAS_HANDLE and p.U32.unpack_from(r.body)[0] & _HAS_HANDLE[op]):
             return inner(r)
-        return self._after_query(op, inner, replace(r, body=memoryview(bytes(r.body))))
+        return self._after_query(op, inner, replace(r, body=memoryview(bytes(r.body)), cache=r.cache & ~p.WANTS_NEIGHBOURS))
 
     def _after_query(self, op: int, inner: Do, r: Request) -> Deferred:
         result: bytes | Callable[[], bytes] | OSError = b""

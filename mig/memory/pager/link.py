@@ -37,6 +37,7 @@ class PagerLink:
     * ``arrived``: set when all memory is also installed in the guest.
     * ``missing``: bytes that have not arrived.
     * ``silent``: seconds for which the source has not responded; 0 while it is healthy.
+    * ``lacks_memory``: whether pages wait for memory on this node.
     * ``report``: the transfer's statistics, for an event.
     """
 
@@ -50,7 +51,7 @@ class PagerLink:
         self._reader: asyncio.Future[None] | None = None
         self.arrived, self.whole = asyncio.Event(), asyncio.Event()
         self.missing = 0
-        self.silent = 0.0
+        self.silent, self.lacks_memory = 0.0, False
         self.report: pager.All | None = None
         self._restored: asyncio.Event = asyncio.Event()
         self._tasks = Tasks()
@@ -151,6 +152,8 @@ class PagerLink:
                     case pager.Missing():
                         self.missing, self.silent = m.bytes, m.silent if m.silent >= timeouts.SOURCE_SILENT() else 0.0
                         changed()
+                    case pager.NoMemory():
+                        self.lacks_memory = m.on
                     case pager.Whole():
                         self._all_here(m, changed)
                         await self._send(pager.KnownWhole())
@@ -199,7 +202,7 @@ class PagerLink:
             if self.arrived.is_set():
                 return
             self._process.wait()
-            self._replaced += 1
+            self._replaced, self.lacks_memory = self._replaced + 1, False
             why = "its pager died while memory was missing" + ("" if guarded else ", and every fd holder with it")
             if guarded and self._restored.is_set() and self._replaced <= REPLACEMENTS:
                 try:

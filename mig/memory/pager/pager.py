@@ -32,7 +32,7 @@ from mig.memory.pager.stream import Frame, Stream, Unpacked, raw_length
 from mig.memory.ranges import subtract
 from mig.messages import pages
 from mig.messages.message import Message
-from mig.messages.pager import All, Forked, Lost, Restored, Whole
+from mig.messages.pager import All, Forked, Lost, NoMemory, Restored, Whole
 from mig.trust.direct import Connection
 
 log = logging.getLogger(__name__)
@@ -47,6 +47,8 @@ WAITS = 8
 """Short waits for further pre-copied pages between two checks for the keeper's orders."""
 MANY = 100_000
 """The maximum number of ranges in one message."""
+NO_MEMORY_S = 0.05
+"""Seconds between two attempts to install a page for which the kernel has no memory."""
 
 
 class Pager:
@@ -187,7 +189,7 @@ class Pager:
         spaces = self.guest.spaces.get(index)
         if spaces is None:
             raise wire.WireError(f"received pages of the unknown process {index}")
-        single = False
+        single = lacks_memory = False
         while places := spaces.places(source, source + length):
             p = places[0]
             done, e = put(p.space, p.start, p.source, PAGE if single else p.end - p.start)
@@ -206,8 +208,22 @@ class Pager:
                 uffd.wake(p.space, at, PAGE)
             elif e == errno.ESRCH:
                 self.guest.close(p.space)
+            elif e == errno.ENOMEM:
+                if not lacks_memory:
+                    lacks_memory = True
+                    log.warning("there is no memory for the guest's page at %#x; waiting for some", at)
+                    self.say(NoMemory(on=True))
+                self._wait_for_memory()
             elif e:
                 raise OSError(e, f"{p.end - p.start} bytes cannot be installed at {p.start:#x}: {os.strerror(e)}")
+        if lacks_memory:
+            self.say(NoMemory(on=False))
+
+    def _wait_for_memory(self) -> None:
+        """Pause, as the guest's own page fault would until memory is freed or the OOM killer ends it. Its munmap waits for us."""
+        time.sleep(NO_MEMORY_S)
+        for fd in list(self.guest.owner):
+            self.guest.drain(fd)
 
     # -- the source ------------------------------------------------------------------------------------------------------------
 
@@ -284,7 +300,10 @@ class Pager:
         """Drop the broken connections and start reconnecting. Threads that need pages wait meanwhile."""
         if self.demand is None or self.whole:
             return
-        log.warning("the connection to the page source broke: %s", why or type(why).__name__)
+        if isinstance(why, OSError) and why.errno in (errno.ENOMEM, errno.ENOSPC):  # only so does the source learn of lost pages
+            log.warning("there is no memory to receive or store pages (%s); connecting to the page source again", why)
+        else:
+            log.warning("the connection to the page source broke: %s", why or type(why).__name__)
         for stream in (self.demand, self.push):
             if stream is not None:
                 self.poll.unregister(stream.sock)

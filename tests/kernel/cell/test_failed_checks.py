@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import resource
 import socket
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from mig.cell.children.probes import PidProbes
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.local_calls import record_seeks
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.kernel import hierarchies
+from mig.messages.children import Probed
 from mig.messages.home import Answer, Offer
-from mig.pids.ranges import PidRange
+from mig.pids.ranges import PidRange, singles
 
 
 def own_cgroup() -> Path:
@@ -66,7 +71,40 @@ def test_more_descriptors_than_a_filter_can_name() -> None:
     calls = record_seeks(own_cgroup(), range(600, 900), print)
     with open(__file__) as f:
         os.lseek(fd := fcntl.fcntl(f, fcntl.F_DUPFD, 800), 0, os.SEEK_CUR)
-    seen = [call.values for call in calls.read()]
+    seen = [call.values for call in calls.take()[0]]
     os.close(fd)
     calls.close()
     assert (fd, os.SEEK_CUR) in seen
+
+
+def test_probes_for_own_pids_are_filtered_also_after_a_change_of_ranges(tmp_path: Path) -> None:
+    told: list[Any] = []
+    first = 4_194_000
+
+    async def tell(m: Any) -> None:
+        told.append(m)
+
+    def probe(*pids: int) -> None:
+        code = f"import ctypes, os; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); [ctypes.CDLL(None).kill(p, 0) for p in {pids}]"
+        subprocess.run(["sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh", sys.executable, "-Sc", code], check=True)
+
+    async def run() -> None:
+        with contextlib.closing(PidProbes(group, str(tmp_path), singles(range(first, first + 200, 2)), tell, told.append)) as probes:
+            running = asyncio.ensure_future(probes.run())
+            await asyncio.sleep(0)
+            probe(first + 1)
+            probes.add_own(PidRange(first + 200, first + 299))
+            probes.remove_own([first + 250])
+            probe(first + 250, *[first, first + 200, -first - 299] * 600)
+            while not told:
+                await asyncio.sleep(0.01)
+            probe(*[first + 198] * 600)  # the first filter has no room for it
+            await probes.flush()
+            running.cancel()
+
+    (group := own_cgroup() / f"probes-{os.getpid()}").mkdir()
+    try:
+        asyncio.run(asyncio.wait_for(run(), 60))
+    finally:
+        group.rmdir()
+    assert told == [Probed(pids=[first + 1, first + 250])]

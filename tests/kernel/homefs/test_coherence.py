@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 
 import pytest
 
@@ -133,15 +134,23 @@ def test_what_only_the_guest_uses_is_kept() -> None:
 
 
 def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home, host: Host) -> None:
-    """As truncate(1) and touch(1) do; a read lease alone fails them with EWOULDBLOCK."""
-    home.run('open("file", "w").write("old text")')
-    guest = host.start("""
-        fd = os.open("file", os.O_RDONLY); say(os.pread(fd, 100, 0).decode()); sys.stdin.readline()
-        assert os.pread(fd, 100, 0) == b"new text"
+    """As truncate(1) does; a read lease alone fails it with EWOULDBLOCK."""
+    names = ["file", *(os.path.relpath(f"/usr/src/{name}", home.here) for name in ("log", "users"))]
+    home.run(f"""
+        libc.mount("tmpfs", "/usr/src", "tmpfs", 0, "")
+        for name in {names}: open(name, "w").write("old text")
+        os.chown("/usr/src/users", 1000, 1000); os.utime("/usr/src/users", (1, 1))
     """)
-    assert guest.line() == "old text"
-    home.run('os.write(os.open("file", os.O_WRONLY | os.O_NONBLOCK), b"new")')
-    guest.end()
+    guest = host.start(f"""
+        def read(): return {{os.pread(fd, 100, 0).decode() for fd in fds}}
+        fds = [os.open(name, os.O_RDONLY) for name in {names}]; say(read()); sys.stdin.readline()
+        assert read() == {{"new text"}}
+    """)
+    try:
+        assert guest.line() == "{'old text'}"
+        home.run(f'for name in {names}: os.write(os.open(name, os.O_WRONLY | os.O_NONBLOCK), b"new")')
+    finally:
+        guest.end()
 
 
 @pytest.mark.thorough

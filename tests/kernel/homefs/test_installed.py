@@ -1,5 +1,6 @@
 """A host caches installed software for longer than other files, and still sees each change of it."""
 
+import fcntl
 import os
 import signal
 import time
@@ -9,7 +10,7 @@ import pytest
 
 from mig.homefs import protocol as p
 from mig.homefs.node import CacheTimeouts
-from tests.support.kernel.home_changes import CHANGES, SLOW_INVALIDATIONS
+from tests.support.kernel.home_changes import CHANGES, GATE, SLOW_INVALIDATIONS
 from tests.support.kernel.relayed_host import RelayedGuest
 
 pytestmark = [pytest.mark.thorough, pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)]
@@ -25,7 +26,7 @@ _OTHERS = ["usr/d/data", "usr/d/users.h", "usr/d/writable.h", "usr/d/recent.h", 
 @pytest.fixture
 def guest(relay_build, tmp_path):
     """A guest that has read a header for each kind of change, and some other files, longer ago than the usual timeout."""
-    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _TOP) as g:
+    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _TOP + GATE.format(gate=str(tmp_path / "gate"))) as g:
         names = [*(f"usr/{case}/it.h" for case in CHANGES), "usr/d/it.h", "usr/d/module.py", *_OTHERS]
         for name in names:
             (g.here / name).parent.mkdir(parents=True, exist_ok=True)
@@ -77,3 +78,17 @@ def test_input_waits_for_a_silent_host_beyond_the_usual_timeout(guest):
             guest.host.proc.send_signal(signal.SIGCONT)
         barrier.result()
     assert guest.ask("read('usr/d/it.h')", barrier=False) == "ENOENT"
+
+
+def test_a_reply_waits_until_what_has_changed_is_invalidated_or_has_timed_out(guest, tmp_path):
+    guest.do("d = os.open('usr/d', os.O_PATH)")
+    with ThreadPoolExecutor() as pool, open(tmp_path / "gate", "w") as gate:
+        assert guest.ask("os.path.exists('srv/d/it.h')")
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        (guest.here / "srv/d/it.h").unlink()
+        assert guest.ask("os.mkdir('lock'), os.path.exists('srv/d/it.h')", barrier=False) == [None, False]
+        (guest.here / "usr/d/module.py").write_text("longer")
+        size = pool.submit(guest.ask, "os.rmdir('lock') or os.stat('module.py', dir_fd=d).st_size", barrier=False)
+        wait([size], _USUAL_S + 1)
+        fcntl.flock(gate, fcntl.LOCK_UN)
+        assert size.result() == 6

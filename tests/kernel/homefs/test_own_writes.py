@@ -61,3 +61,21 @@ def test_the_first_read_of_a_new_file_needs_no_request(guest):
         return counts[p.GETATTR] + counts[p.READ]
 
     until(lambda: not round_trips())
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_a_small_file_is_copied_from_the_contents_that_came_with_its_open(guest):
+    names = iter(range(1 << 30))
+
+    def copy(change=None):
+        (source := guest.here / f"{(n := next(names))}.in").write_text("old")
+        guest.do(f"source, target = os.open('{n}.in', os.O_RDONLY), os.open('{n}.out', os.O_WRONLY | os.O_CREAT)")
+        if change:
+            source.write_text(change)
+        guest.home.requests()
+        guest.do("assert os.copy_file_range(source, target, 1 << 30) == 3; os.close(source); os.close(target)")
+        assert source.with_suffix(".out").read_text() == (change or "old")
+        return (counts := guest.home.requests())[p.COPY_FILE_RANGE] + counts[p.READ]
+
+    until(lambda: not copy())
+    assert copy("new")

@@ -9,7 +9,7 @@ from mig.homefs import protocol as p
 from tests.support.kernel.home_changes import SLOW_INVALIDATIONS
 from tests.support.kernel.relayed_host import RelayedGuest
 
-pytestmark = pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)
+pytestmark = [pytest.mark.thorough, pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)]
 
 _TOP = """
 from mig.homefs.coherence import installed
@@ -54,7 +54,6 @@ def cache(guest, directory, names):
     assert not guest.home.requests().keys() & {p.OPENDIR, p.READDIR, p.READDIRPLUS}
 
 
-@pytest.mark.thorough
 def test_each_change_is_seen_by_name_and_through_an_open_descriptor(guest):
     for case, (change, expected) in (_CHANGES | _PATH_CHANGES).items():
         cache(guest, d := f"usr/{case}", ["a", "b"])

@@ -38,10 +38,13 @@ def test_a_lock_is_free_however_late_home_closes_its_file(relay_build: str, tmp_
             guest.do(f"fd, other = [os.open('{name}', os.O_RDWR | os.O_CREAT) for _ in 'ab']; {take}; os.close(fd); fd = other; {probe}")
 
 
-_LATE_UNLOCK = """
+_LATE_UNLOCK = (
+    """
 from mig.homefs.operations import Operations
 prompt = Operations.release
-""" + _LATE_RELEASE + """
+"""
+    + _LATE_RELEASE
+    + """
 def release_late(self, r):
     if not self.nodes.by_id[r.node].name.startswith(b"late"): return prompt(self, r)
     if not r.cache & protocol.IS_ANSWERED: return release(self, r)
@@ -49,6 +52,7 @@ def release_late(self, r):
     return prompt(self, r)
 Operations.release = release_late
 """
+)
 _OUTPUT = """
 import asyncio, os, signal, socket, threading
 from mig.cell.agent_link import AgentLink, Exit

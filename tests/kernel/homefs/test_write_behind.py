@@ -122,6 +122,25 @@ def test_writes_and_closes_do_not_wait_for_home(guest: RelayedGuest) -> None:
     assert (seen[p.WRITE], seen[p.FLUSH], seen[p.RELEASE | ANSWERED]) == (0, 0, 1)
 
 
+def test_a_close_does_not_wait_after_an_invalidation_unless_it_frees_a_lock(own_guest: RelayedGuest) -> None:
+    """``cp -a`` sets an ACL before it closes each file, upon which home invalidates the mode."""
+    guest = own_guest
+    guest.do("""
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", tag, bits, 2**32 - 1) for tag, bits in ((1, 7), (4, 0), (32, 0)))
+        def copy(name):
+            os.write(fd := os.open(name, os.O_WRONLY | os.O_CREAT), b"x")
+            os.setxattr(fd, "system.posix_acl_access", acl)
+            return fd
+    """)
+    assert not waits(guest, "for n in range(10): os.close(copy(f'f{n}'))", p.FLUSH)
+    assert guest.ask("os.stat('f9').st_mode & 0o777, read('f9')") == [0o700, "x"]
+    guest.do("fcntl.lockf(fd := copy('locked'), fcntl.LOCK_EX)")
+    with open(guest.here / "locked", "r+b") as at_home:
+        assert is_locked(at_home.fileno(), 0)
+        guest.do("os.close(os.dup(fd))")
+        assert not is_locked(at_home.fileno(), 0)
+
+
 @both_builds
 def test_random_writes_to_several_files_arrive_in_order(own_guest: RelayedGuest) -> None:
     guest = own_guest

@@ -54,7 +54,7 @@ def test_other_input_waits_for_its_ticket_without_hurrying_the_server(ends: Ends
 def test_the_server_does_not_wait_for_a_keeper_whose_messages_are_held(ends: Ends) -> None:
     """The keeper would never get the question for whose answer the server waits."""
     agent, keeper, server = ends
-    unanswered = RenamedDirectories(lambda *_: None, lambda then: None, Invalidator(), print)
+    unanswered = RenamedDirectories(lambda *_: None, lambda then: None, Invalidator(lambda _: 0.0), print)
     unanswered.are_pending = True
     links.hold_next(agent)
     agent.sendall(b"signal")

@@ -10,6 +10,24 @@ from mig.homefs.coherence import event_thread
 event_thread.BETWEEN_S = 3600
 """
 """A change with which the server reads inotify only for a request or the barrier, so that a missing order is sure to show."""
+GATE = """
+import fcntl, queue, threading
+from mig.homefs.coherence.invalidate import Invalidator
+class Gated(queue.SimpleQueue):
+    sendall = queue.SimpleQueue.put
+    def run(self, sock):
+        while batch := self.get():
+            queued = [batch]
+            with open({gate!r}, "w") as gate:
+                fcntl.flock(gate, fcntl.LOCK_EX)
+                queued += [self.get() for _ in range(self.qsize())]
+            sock.sendall(b"".join(queued))
+def connected(self, sock, inner=Invalidator.connected):
+    threading.Thread(target=(gated := Gated()).run, args=(sock,), daemon=True).start()
+    inner(self, gated)
+Invalidator.connected = connected
+"""
+"""A change with which the connection for invalidations stalls while the file ``gate`` is locked, as one does after packet loss."""
 
 
 def put(path: Path, text: str) -> None:

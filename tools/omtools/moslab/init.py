@@ -31,8 +31,8 @@ from typing import Any, NoReturn
 
 STATE = "/run/moslab"
 """The node's own directory: ``init.log``, ``omdiscd.log``, ``omdiscd.pid``, ``out/PID``."""
-CPU, CPU_WORK = "/sys/fs/cgroup/cpu", "/sys/fs/cgroup/cpu/work"
-"""The node's v1 cpu cgroup, if any, and its child for all processes except omdiscd (see limits.py)."""
+CPU_HELPERS, CPU_WORK = "/sys/fs/cgroup/cpu/helpers", "/sys/fs/cgroup/cpu/work"
+"""The node's v1 cpu cgroups, if any, for omdiscd and its helpers, and for all other processes (see limits.py)."""
 TO_GROUP = 128
 DAEMON_GRACE_S = 5.0
 MAX_FRAME = 16 << 20
@@ -292,7 +292,7 @@ def daemon(conn: socket.socket, request: Request) -> None:
 
     def stdio(identity: Identity) -> list[int]:
         if limited:
-            with open(f"{CPU}/cgroup.procs", "w", encoding="ascii") as f:
+            with open(f"{CPU_HELPERS}/cgroup.procs", "w", encoding="ascii") as f:
                 f.write("0")  # itself: out of the quota
         return _output(f"{STATE}/omdiscd.log", identity)
 

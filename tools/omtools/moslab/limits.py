@@ -1,8 +1,8 @@
 """A lab's cgroups, with a CPU quota for each node: through cgroup v2 if it has the cpu controller, else through v1.
 
-With v1, the quota covers the node's init and all that it starts (:data:`WORK`), but not omdiscd and its helpers. On a real machine their
-nice value puts them first, whereas a quota throttles everybody alike: with 25 busy processes on half a CPU, a move of 9 MiB took 4 to 15
-s under the quota, for 0.2 s of CPU time. With v2, the quota covers the whole node.
+With v1, the quota covers the node's init and all that it starts (:data:`WORK`), but not omdiscd and its helpers (:data:`HELPERS`).
+Those have a group with a weight, as under systemd, whereas a quota throttles everybody alike: with 25 busy processes on half a CPU, a move
+of 9 MiB took 4 to 15 s under the quota, for 0.2 s of CPU time. With v2, the quota covers the whole node.
 
 The period is 10 ms, not the kernel's 100. A throttled node then stalls for a few milliseconds at a time, like a slower machine, instead
 of for longer than a whole migration.
@@ -21,6 +21,8 @@ from omtools.moslab.lab import Lab, Node
 PERIOD_US = 10_000
 WORK = "work"
 """Name of the child of a node's v1 cgroup that carries the quota."""
+HELPERS, _HELPERS_SHARES = "helpers", 3 * 1024
+"""Name and weight of its sibling for omdiscd and its helpers. However many they are, the node's work keeps a quarter of its CPU time."""
 _HOMEFS = re.compile(rb"^\d+ \d+ 0:(\d+) .* - fuse\.homefs ", re.MULTILINE)
 _LAUNCH = "launch"
 """Leaf for the processes of ``moslab up`` itself: v2 allows members beside limited groups in leaves only."""
@@ -65,6 +67,8 @@ def create(lab: Lab) -> str:
             group.mkdir(parents=True, exist_ok=True)
             (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
             (group / "cpu.cfs_quota_us").write_text(str(quota))
+            (helpers := group.with_name(HELPERS)).mkdir(exist_ok=True)
+            (helpers / "cpu.shares").write_text(str(_HELPERS_SHARES))
     return ""
 
 
