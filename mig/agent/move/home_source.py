@@ -39,7 +39,7 @@ from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.source import Changed, SourceBase
-from mig.model import NodeInfo, ProcessFacts
+from mig.model import External, NodeInfo, ProcessFacts, twin_key
 from mig.network.receive_buffers import ReceiveBuffers
 from mig.tasks import all_of
 
@@ -81,6 +81,7 @@ class HomeSource(SourceBase):
         self.old_groups: dict[int, Path] = {}
         self.captured = False
         self.seen: set[str] = set()
+        self._closed: set[str] = set()  # pipes that seemed closed, and are therefore not proxied
         self._outside: dict[str, list[tuple[int, int]]] = {}
         self.converter: Helper | None = None
         self._buffers = ReceiveBuffers(lambda: procfs.tree(home.pid), home.resources.network.warn)
@@ -201,7 +202,7 @@ class HomeSource(SourceBase):
             if left > _LOOKS // 2 and overlooked.half_pipes(targets, {e.key for e in facts.externals}):
                 continue
             try:
-                await a.resources.open(facts, a.node.addr)
+                facts = await self._duplicate(facts)
                 break
             except DescriptorClosed:
                 if not left:
@@ -210,6 +211,23 @@ class HomeSource(SourceBase):
             facts.uses = NOTHING.text  # the program has not run CPUID yet
         self.facts = facts
         return facts
+
+    async def _duplicate(self, facts: ProcessFacts) -> ProcessFacts:
+        """Duplicate the shared descriptors, and return ``facts`` without the pipes that the tree has closed since its inspection.
+
+        Another inspection would not help a program that always has some short-lived pipe. Raises :class:`DescriptorClosed`.
+        """
+        self._closed = set()
+        while True:
+            try:
+                await self.home.resources.open(facts, self.home.node.addr)
+                return facts
+            except DescriptorClosed:
+                closed = {_target(e) for e in facts.externals if e.kind == "pipe"} - _special(procfs.targets(procfs.tree(self.pid)))
+                if not closed:
+                    raise
+                self._closed |= closed
+                facts = dataclasses.replace(facts, externals=[e for e in facts.externals if _target(e) not in closed])
 
     def _is_as_inspected(self, targets: procfs.Targets) -> bool:
         """Return whether the process, which has ``targets`` open, is frozen since the agent inspected it, or still looks the same."""
@@ -231,6 +249,8 @@ class HomeSource(SourceBase):
         """Raise :class:`Changed` if the frozen process shares more with others than when its cell was prepared."""
         if why := self.unfit():
             raise Changed(why)
+        if self._closed & _special(self.targets):
+            raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
         known = {e.key for e in self.facts.externals}
         served = {os.fstat(fd).st_ino for fd in self.home.resources.externals.files().values()}
         files = overlooked.shared_files(self.targets, self.facts.ppid, self._outside, served)
@@ -303,6 +323,11 @@ class HomeSource(SourceBase):
 def _special(targets: procfs.Targets) -> set[str]:
     """Return the descriptor targets that are not regular files: pipes, sockets, devices."""
     return {to for its in targets.values() for to in its.values() if not to.startswith("/") or to.startswith("/dev/")}
+
+
+def _target(e: External) -> str:
+    """Return the link target of an external's descriptors at home."""
+    return twin_key(e.key) if e.two_way else e.key
 
 
 def _is_alive(pid: int) -> bool:
