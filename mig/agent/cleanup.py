@@ -48,7 +48,7 @@ def sweep() -> list[str]:
     """Remove all leftovers, and return their names. Blocks, usually for milliseconds."""
     removed = []
     for d in workdir.existing():
-        if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
+        if workdir.is_abandoned(d):
             _drop(d)
             removed.append(d.name)
     for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):

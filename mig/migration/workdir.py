@@ -6,6 +6,7 @@ import contextlib
 import os
 import shutil
 import stat
+import time
 from pathlib import Path
 
 from mig import paths
@@ -24,6 +25,8 @@ LEFT_ON_DISK = 0.05
 MARGIN = 64 << 20
 """Headroom in bytes for everything that CRIU writes other than pages, including ghost files."""
 _OWNER = "owner"
+_OWNERLESS_S = 30.0
+"""Seconds after which an unchanged directory that names no owner counts as abandoned."""
 
 
 def make(mid: str, side: str, need: int) -> Path:
@@ -88,10 +91,18 @@ def _create(d: Path) -> Path:
     return d
 
 
-def owner(d: Path) -> ProcessId | None:
-    """Return the process that created the work directory ``d``, or None while it is being created or removed."""
+def is_abandoned(d: Path) -> bool:
+    """Return whether the process that created the work directory ``d`` has exited.
+
+    The directory names no owner while it is being created or removed. That lasts if the process is killed then, or if CRIU is still
+    writing, so that the removal is incomplete.
+    """
     try:
         pid, start, boot = (d / _OWNER).read_text().split()
-    except (OSError, ValueError):
-        return None
-    return ProcessId(int(pid), int(start), boot)
+        return not pidfd.still(ProcessId(int(pid), int(start), boot))
+    except (FileNotFoundError, ValueError):
+        with contextlib.suppress(FileNotFoundError):
+            return time.time() - d.stat().st_mtime > _OWNERLESS_S
+        return False
+    except OSError:  # such as EMFILE, which says nothing about the owner
+        return False

@@ -181,6 +181,15 @@ def test_the_cgroup_of_a_cell_that_nobody_has_removed(lab: LabUnderTest, job: Jo
     job.end()
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("owner", ["true", "touch owner"], ids=["missing", "empty"])
+def test_a_work_directory_that_names_no_owner(lab: LabUnderTest, owner: str) -> None:
+    """Its helper was killed while creating or removing it."""
+    half = "/run/mig/work/1-2-3.source"
+    lab.run(HOME, f"mkdir -p -m 700 /run/mig/work; mkdir -p {half}/img && cd {half} && {owner} && touch -d '-1 min' .", check=True)
+    nothing_left(lab)
+
+
 def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Faults) -> None:
     """A deleted file that has another name gets one more for the restore, which it loses when there will be none."""
     with servant(lab) as s:
