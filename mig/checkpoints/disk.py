@@ -222,9 +222,9 @@ class CheckpointDir:
         return self.directory / str(number) / "img"
 
     def needed(self, count: int) -> int:
-        """Return the oldest checkpoint to retain: the last ``count`` and the last durable one are needed.  There must be at least one."""
+        """Return the oldest checkpoint to retain: the last ``count`` and the last durable one are needed.  0 if there is none."""
         numbers, last_safe = self.numbers(), durable.noted(str(self.undo))
-        return min([numbers[-count:][0], *[n for n in numbers if n <= last_safe][-1:]])
+        return min([*numbers[-count:], *[n for n in numbers if n <= last_safe][-1:]], default=0)
 
     def record_shutdown(self, number: int = 0) -> None:
         """Sync the disks and record a clean shutdown.  Nothing may change the guest's files afterwards.

@@ -50,3 +50,15 @@ def test_a_slow_checkpoint_is_dated_by_its_freeze_and_replaces_the_periodic_one(
     job, number = slow["checkpoint"].split("/")
     assert CheckpointDir(lab.path(HOME, f"/var/lib/mig/checkpoints/{job}")).state(int(number)).taken < resumed
     assert saved(slow["t"], reason=f"every {EVERY_S} s")["t"] - slow["t"] > 0.75 * EVERY_S
+
+
+@pytest.mark.thorough
+def test_periodic_checkpoints_continue_after_an_unexpected_error(lab: LabUnderTest) -> None:
+    pid = lab.spawn(HOME, f"exec mosrun -q -A {EVERY_S}s -N n2 sleep 1000 >/dev/null 2>&1", uid=1000)
+    first, *_ = lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="saved", pid=pid), "the first checkpoint")
+    stray = lab.path(HOME, f"/var/lib/mig/checkpoints/{first['checkpoint'].partition('/')[0]}/undo/safe-1.orig")
+    stray.touch()
+    failed, *_ = lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="failed", pid=pid), "a checkpoint fails")
+    assert "an unexpected error occurred; it runs on" in failed["error"]
+    stray.unlink()
+    lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="saved", pid=pid, after=failed["t"]), "the next checkpoint")

@@ -9,11 +9,13 @@ import signal
 
 import pytest
 
-from mig.checkpoints.disk import About, CheckpointDir
+from mig.checkpoints.disk import UNFINISHED, About, CheckpointDir
+from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Expected, checkpoints, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
+from tests.support.faults.helpers import only
 
 __all__ = ["expected"]  # a fixture
 
@@ -87,12 +89,17 @@ def test_a_guard_goes_on_when_home_is_shut_down(lab: LabUnderTest, expected: Exp
     home_has_all(lab, job, expected)
 
 
-def lose_checkpoints(job: Guarded) -> None:
-    """One is damaged, and the others are not there any more."""
-    first, *others = sorted(d for d in job.lab.path(HOME, f"/var/lib/mig/checkpoints/{job.name}").iterdir() if d.name.isdigit())
-    for d in others:
+def lose_checkpoints(job: Guarded) -> int:
+    """One is damaged, and the others are not there any more.  Return the job's agent, which is left stopped: it adds and prunes them."""
+    agent = only(job.lab, HOME, "mig.agent.main")
+    os.kill(agent, signal.SIGSTOP)
+    job.lab.wait_for(lambda: all(procfs.state(t) in ("T", None) for t in procfs.threads(agent)), "its agent is stopped")
+    directory = job.lab.path(HOME, f"/var/lib/mig/checkpoints/{job.name}")
+    first, *others = sorted(d for d in directory.iterdir() if d.name.isdigit())
+    for d in [*others, *directory.glob(f"[0-9]*{UNFINISHED}")]:
         shutil.rmtree(d)
     (first / "state").write_bytes(b"nonsense")
+    return agent
 
 
 @pytest.mark.thorough
@@ -101,7 +108,7 @@ def test_home_has_lost_its_checkpoints_when_the_host_dies(lab: LabUnderTest, exp
     job = Guarded(lab, "lost", "-N", "n2")
     lab.wait_for(job.is_away, "it runs elsewhere")
     lab.kill("n2")
-    lose_checkpoints(job)
+    os.kill(lose_checkpoints(job), signal.SIGCONT)
     lab.wait_for(lambda: job.has_been(HOME, "recover", "stored"), "it is started again")
     assert "came from its guard n3" in lab.events(HOME, kind="recover", outcome="stored")[-1]["reason"]
     lab.start("n2")

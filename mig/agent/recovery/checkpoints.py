@@ -107,7 +107,10 @@ class Checkpoints:
         async with self._one:
             try:
                 return await self._take()
-            except (OSError, EOFError, RuntimeError, MemoryError) as e:
+            except MigError:
+                raise
+            except Exception as e:  # no error may end the periodic checkpoints, or leave a request unanswered
+                log.exception("checkpoint %d failed", self.number)
                 g = self._guest
                 raise failure(f"{g.node.name} could take no checkpoint of {g.name}", e, "it runs on") from e
 

@@ -118,6 +118,11 @@ def _kind(pid: int) -> str:
 
 
 def kill(lab: LabUnderTest, node: str, kind: str) -> None:
+    """SIGKILL to the one helper of this kind there."""
+    os.kill(only(lab, node, kind), signal.SIGKILL)
+
+
+def only(lab: LabUnderTest, node: str, kind: str) -> int:
     """The one helper of this kind there.  What it starts looks like it for a moment, and an exec hides its name for one."""
 
     def only_one() -> int:
@@ -125,7 +130,7 @@ def kill(lab: LabUnderTest, node: str, kind: str) -> None:
         found = [p for p, parent in there.items() if parent is not None and parent not in there]
         return found[0] if len(found) == 1 else 0
 
-    os.kill(lab.wait_for(only_one, f"{node} has one {kind}"), signal.SIGKILL)
+    return lab.wait_for(only_one, f"{node} has one {kind}")
 
 
 def _parent(pid: int) -> int | None:

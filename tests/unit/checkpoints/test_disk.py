@@ -36,6 +36,12 @@ def save(kept: CheckpointDir, number: int, memory: bytes = b"memory") -> None:
     kept.finish(number, State(FACTS, 5.0, "n2", rest={1: b"unread"}, settings=[{"a": 1}], uses={7: "x"}))
 
 
+def test_nothing_is_pruned_after_somebody_has_deleted_all_checkpoints(kept: CheckpointDir) -> None:
+    save(kept, 1)
+    kept.drop([1])
+    assert kept.needed(2) == 0
+
+
 def test_what_was_saved_is_there(kept: CheckpointDir) -> None:
     save(kept, 1)
     save(kept, 2, b"more")
