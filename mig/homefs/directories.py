@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from struct import Struct
 
 from mig.homefs import protocol as p
@@ -26,13 +26,13 @@ def seek(directory: OpenDirectory, position: int, hidden: Collection[bytes]) -> 
     if position and (known := [i for i, n in enumerate(directory.names, 1) if n.next == position]):
         directory.sent = known[0]
     else:
-        directory.names, directory.sent = _read(directory.fd, position, hidden), 0
+        directory.names, directory.sent = list(read(directory.fd, position, hidden, _BUFFER)), 0
     directory.position = position
 
 
-def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[DirEntry]:
-    out: list[DirEntry] = []
-    buffer = ctypes.create_string_buffer(_BUFFER)
+def read(fd: int, position: int, hidden: Collection[bytes], buffer_size: int) -> Iterator[DirEntry]:
+    """Yield the names of the directory ``fd`` from the offset ``position`` on, except the ``hidden`` ones."""
+    buffer = ctypes.create_string_buffer(buffer_size)
     os.lseek(fd, position, os.SEEK_SET)
     while n := syscalls.getdents(fd, buffer):
         data, at = buffer.raw[:n], 0
@@ -40,9 +40,8 @@ def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[DirEntry]:
             ino, following, length, kind = _ENTRY.unpack_from(data, at)
             name = data[at + _ENTRY.size : data.index(0, at + _ENTRY.size)]
             if name not in hidden:
-                out.append(DirEntry(name, kind, ino, following))
+                yield DirEntry(name, kind, ino, following)
             at += length
-    return out
 
 
 def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> bytes:

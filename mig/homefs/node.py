@@ -85,6 +85,7 @@ class Node:
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     has_shrunk: bool = False  # its size in the host's kernel may be too large: mig.homefs.coherence.truncation
     read: bool = False  # the host has had some of its contents
+    lacks_atime: bool = False  # the host may have read it since its last entry, upon which its kernel drops the atime
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none
     negative_until: float = 0.0  # monotonic: the end of a directory's lease, see mig.homefs.coherence.negative_entries

@@ -99,7 +99,7 @@ class NodeTable(CachedMetadata):
             if not is_same or node.dropped or self._entries.recorded((above.id, name)) != node.id or node.id not in self.by_id:
                 return None
             node.lookups += 1
-            node.used, is_valid = self._tick, self._entries.node((above.id, name)) == node.id
+            node.used, node.lacks_atime, is_valid = self._tick, False, self._entries.node((above.id, name)) == node.id
             keep = self._grant_attributes(node, st, None, now)
             self._add_dentry((above.id, name), node.id)
             name_s = self._entries.grant((above.id, name), node.id, now, self._validity.of_entry(node))
@@ -156,7 +156,7 @@ class NodeTable(CachedMetadata):
                     os.close(fd)
             if pinned:
                 node.handles |= NAMELESS
-            node.used = self._tick
+            node.used, node.lacks_atime = self._tick, False
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)
             node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))

@@ -397,7 +397,7 @@ class Operations(NameOperations):
 
     def _opened_directory(self, r: Request, node: Node, mode: int) -> bytes:
         fd = os.open(f"/proc/self/fd/{node.fd}", mode | os.O_DIRECTORY | os.O_CLOEXEC)
-        node.handles += 1
+        node.handles, node.lacks_atime = node.handles + 1, True
         return p.OPEN_OUT.pack(self.handles.add(OpenDirectory(fd, r.node, node.key)), 0, 0)
 
     def readdir(self, r: Request) -> bytes:

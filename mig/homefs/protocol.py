@@ -143,6 +143,7 @@ MAX_LISTED = 8192
 WANTS_DELEGATION, IS_ANSWERED = 4, 8  # in the padding of IN_HEADER; a request that the relay has answered gets no reply
 DELEGATED = 1 << 61  # in the unique number of a reply
 WANTS_ATTRIBUTES, HAS_ATTRIBUTES = 32, 1 << 59  # likewise; such a reply ends with a struct fuse_attr_out (mig/relay/attributes.c)
+WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to READDIR (mig/relay/early_readdir.c)
 SYNC = 4097
 """The opcode whose empty reply confirms all earlier requests of its connection."""
 SYNC_NUMBER = 1 << 60

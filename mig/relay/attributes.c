@@ -37,9 +37,9 @@ void attributes_forget(const struct fuse_in_header *in, uint32_t flags)
 		slots[in->nodeid % SLOTS].node = 0;
 }
 
-int attributes_await(const struct fuse_in_header *in, uint32_t generation)
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, int wants_names)
 {
-	if (in->opcode != FUSE_OPEN && in->opcode != FUSE_READ && in->opcode != FUSE_READDIR && in->opcode != FUSE_READDIRPLUS)
+	if (!wants_names && in->opcode != FUSE_OPEN && in->opcode != FUSE_READ && in->opcode != FUSE_READDIR && in->opcode != FUSE_READDIRPLUS)
 		return 0;
 	slots[in->nodeid % SLOTS] = (struct slot){in->nodeid, in->unique, generation, .sent_at = now_ms()};
 	return 1;

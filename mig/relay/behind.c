@@ -24,7 +24,7 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { SYNC = 4097, RETURN_LOCKS = 4098 };
-enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512 }; /* in the last two bytes of a request's header */
+enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024 }; /* see fuse_add_flag */
 enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 #define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
@@ -248,6 +248,8 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		if (in->uid && b->get.getattr_flags & FUSE_GETATTR_FH && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
 			return 1;
 		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid) + epoch);
+	case FUSE_READDIR: case FUSE_READDIRPLUS:
+		return in->uid && early_readdir_answer(c, in, &b->read, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
 		return defer_attributes(c, in, &b->attr, message);
 	case FUSE_COPY_FILE_RANGE: /* upon this error the kernel reads and writes, which needs no round trip */
@@ -304,7 +306,10 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	*r = (struct request){requests, c, in->unique, promised, in->opcode, cache_all_invalidations(mount),
 			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0},
 			      fuse_only_reads(in->opcode, b->open.flags)};
-	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch))
+	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
+	if (wants_names)
+		fuse_add_flag(message, WANTS_NAMES);
+	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch, wants_names))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
@@ -330,7 +335,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_answered = answer(c, &in, &b, message);
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
-	if (is_answered && in.opcode != FUSE_GETATTR)
+	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags))
 		attributes_forget(&in, b.open.flags);
 	if (is_answered) {
 		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
@@ -398,6 +403,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		confirm(r->confirms);
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
+		if (r->opcode == FUSE_OPENDIR && !out.error)
+			n = early_readdir_take(unique, message, n);
 		if (out.unique & CACHEABLE && (r->opcode == FUSE_GETXATTR || r->opcode == FUSE_LISTXATTR))
 			n = xattrs_take(unique, message, n);
 		own_writes_reply(unique, message + sizeof out, n - sizeof out);

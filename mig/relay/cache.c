@@ -220,13 +220,18 @@ static int read_end(struct conn *c, const struct fuse_in_header *in, const unsig
 	return 0;
 }
 
+void cache_keep_end(struct cache *k, uint64_t handle, uint64_t offset)
+{
+	k->ends[handle % DIRECTORY_ENDS] = (struct directory_end){handle, offset};
+}
+
 static void keep_end(struct cache *k, const struct entry *e, const unsigned char *body, size_t size)
 {
 	size_t plus = e->in.opcode == FUSE_READDIRPLUS ? sizeof(struct fuse_entry_out) : 0;
 	struct { uint64_t ino, offset; uint32_t length, type; } last = {0};
 	for (size_t at = plus; at + sizeof last <= size; at += FUSE_DIRENT_ALIGN(sizeof last + last.length) + plus)
 		memcpy(&last, body + at, sizeof last);
-	k->ends[e->key % DIRECTORY_ENDS] = (struct directory_end){e->key, last.offset};
+	cache_keep_end(k, e->key, last.offset);
 }
 
 /* -- repeated replies --------------------------------------------------------------------------------------------------------- */

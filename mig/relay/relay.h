@@ -115,10 +115,16 @@ size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes
 
 /* attributes.c; generation: changes when what is cached of the node is revoked */
 struct fuse_in_header;
-int attributes_await(const struct fuse_in_header *in, uint32_t generation);  /* whether to ask for attributes with this request */
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, int wants_names); /* whether to ask for them with this request */
 size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n); /* removes them; returns the new length */
 int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation); /* 0: home must answer this GETATTR */
 void attributes_forget(const struct fuse_in_header *in, uint32_t flags);     /* home executes it; flags: the first word of its body */
+
+/* early_readdir.c; generation: as above. flags: the first word of the request's body */
+struct fuse_read_in;
+int early_readdir_request(const struct fuse_in_header *in, uint32_t flags, uint32_t generation, int is_alone); /* it goes home; 1: ask for names */
+size_t early_readdir_take(uint64_t unique, unsigned char *message, size_t n); /* removes them from an OPENDIR's reply; returns its length */
+int early_readdir_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r, uint32_t generation); /* 0: home must */
 
 /* barrier.c */
 void barrier_connect(int fd);       /* take ownership of the socket to the file server */
@@ -178,6 +184,7 @@ uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes w
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
 void cache_copy_generations(const struct cache *k, uint32_t to[GENERATIONS]); /* cache_generation of all nodes */
+void cache_keep_end(struct cache *k, uint64_t handle, uint64_t offset); /* the open directory has no name after that offset */
 int cache_has_contents(const struct cache *k, uint64_t node, uint64_t handle); /* they came with its OPEN */
 int cache_has(struct cache *k, const struct fuse_in_header *in, const unsigned char *body); /* a reply to this LOOKUP, ACCESS or OPEN */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */

@@ -34,10 +34,10 @@ class CachedEntries:
             self._prune_at = max(4096, 2 * len(self._names))
         return timeout_s
 
-    def node(self, name: Name) -> int:
-        """Return the node that the host may still have cached for ``name``, or 0."""
+    def node(self, name: Name, at: float = 0.0) -> int:
+        """Return the node that the host may still have cached for ``name``, now or ``at`` a later monotonic time; else 0."""
         until, node = self._names.get(name, (0.0, 0))
-        return node if until + ARRIVED_S > time.monotonic() else 0
+        return node if until + ARRIVED_S > (at or time.monotonic()) else 0
 
     def recorded(self, name: Name) -> int:
         """Return the node of ``name`` unless that is stale, or 0.  It may have timed out."""

@@ -77,6 +77,11 @@ class CachedMetadata(NodeIndex):
         node = self.by_id.get(self._entries.node((directory, name)))
         return node is not None and node.attrs_until > time.monotonic() + self._validity.stable_s
 
+    def answers_stat(self, directory: int, name: bytes, until: float) -> bool:
+        """Return whether a stat(2) of ``name`` is likely to need no request before the monotonic time ``until``."""
+        node = self.by_id.get(self._entries.node((directory, name), until + ARRIVED_S))
+        return node is not None and node.attrs_until > until and not node.dropped and not node.lacks_atime
+
     def cached_child(self, directory: int, name: bytes) -> int:
         """Return the node that the host may have cached for ``name``, or 0."""
         return self._entries.node((directory, name))
@@ -174,7 +179,7 @@ class CachedMetadata(NodeIndex):
     def mark_cached(self, node_id: int) -> None:
         """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:
-            node.read = True
+            node.read = node.lacks_atime = True
 
     def changed(self, node_id: int, end: int = 0) -> None:
         """Record that the guest has changed a directory or written a file.  Its host drops all attributes of the former, but only size

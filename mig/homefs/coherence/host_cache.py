@@ -12,6 +12,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 * The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
 * Attributes come with the end of a file or directory, and when a changed file is opened for writing (``mig/relay/attributes.c``).  They
   are revoked like those that the kernel has.
+* The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
 
@@ -33,6 +34,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.early_readdir import EarlyReaddirLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.listings import ListingLayer
@@ -114,7 +116,9 @@ class HostCacheLayer:
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
         own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir, p.OPENDIR: self._opendir}
         own[p.RELEASEDIR] = self._release
-        table = self._directories.wrap(XattrLayer(self._o, self._track_access, lambda: self._policy.opens).wrap(table))
+        xattrs = XattrLayer(self._o, self._track_access, lambda: self._policy.opens)
+        early = EarlyReaddirLayer(self._o, xattrs.note_listed, lambda: self._policy.opens and not self._hides())
+        table = early.wrap(self._directories.wrap(xattrs.wrap(table)))
         return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:

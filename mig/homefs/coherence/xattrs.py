@@ -17,7 +17,7 @@ from functools import partial
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.handles import DirEntry
+from mig.homefs.handles import DirEntry, OpenDirectory
 from mig.homefs.node import Node
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, ErrorWithBody, Request
@@ -56,14 +56,17 @@ class XattrLayer:
 
     def _readdir(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = inner(r)
-        d = self._o.handles.directory(p.U64.unpack_from(r.body)[0])
+        self.note_listed(self._o.handles.directory(p.U64.unpack_from(r.body)[0]))
+        return reply
+
+    def note_listed(self, d: OpenDirectory) -> None:
+        """Record the names of ``d`` that have been sent, whose entries the host has."""
         with self._lock:
-            if (listed := self._listed.pop(r.node, None)) is None or listed.names is not d.names:
+            if (listed := self._listed.pop(d.node, None)) is None or listed.names is not d.names:
                 listed = _Listed(d.names)
-            self._listed[r.node], listed.sent = listed, d.sent
+            self._listed[d.node], listed.sent = listed, d.sent
             if len(self._listed) > MAX_DIRECTORIES:
                 del self._listed[next(iter(self._listed))]
-        return reply
 
     def _getxattr(self, inner: Do, r: Request) -> bytes | int | Deferred:
         try:
