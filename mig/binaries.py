@@ -18,7 +18,7 @@ SOURCES = {
     "mig-cell": ("cell/namespaces/program.c", "cell/namespaces/create.c", "cell/namespaces/launch.c", "cell/namespaces/program.h"),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c", "mosrun_start.c", "mosrun.h"),
-    "pump.so": ("homefs/client/pump.c",),
+    "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
     "sandbox.so": ("sandbox/preload.c",),
     "shim.so": ("criu/shim.c",),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
@@ -27,8 +27,8 @@ SOURCES = {
         *(f"relay/{f}.c" for f in ("relay", "attributes", "barrier", "behind", "busy_poll", "cache", "certificate", "confine", "fuse")),
         *(f"relay/{f}.c" for f in ("listing", "new_files", "offload", "output_order", "own_writes", "pipe_thread", "prefetch")),
         *(f"relay/{f}.c" for f in ("reconnect", "record_locks", "release_order", "resume", "stream", "transfer", "tunnel", "watchdog")),
-        *("relay/early_readdir.c", "relay/xattrs.c"),
-        *("relay/relay.h", "relay/behind.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "trust/tls.h"),
+        *("relay/early_readdir.c", "relay/entries.c", "relay/xattrs.c"),
+        *("relay/relay.h", "relay/behind.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "relay/shared.h", "trust/tls.h"),
     ),
 }
 """Maps each file in libexec to its sources in the package ``mig``. Only the ``.c`` files are passed to the compiler."""

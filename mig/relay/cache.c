@@ -17,7 +17,6 @@
 #include "fuse.h"
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <linux/fuse.h>
 #include <stdatomic.h>
 #include <stdlib.h>
@@ -33,11 +32,6 @@ enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
 enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */
 enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only when the caller runs again */
-
-struct shared {
-	uint64_t mount; /* identifies the cache for the mount's other connections */
-	_Atomic uint32_t generations[GENERATIONS], total; /* the number of each node's last invalidation, and of the last of all */
-};
 
 /* A request that awaits its reply, and then, if that is cacheable, an entry of the cache. */
 struct entry {
@@ -87,7 +81,7 @@ struct cache {
 
 void cache_attach(struct conn *c, int fd)
 {
-	struct shared *shared = mmap(NULL, sizeof *shared, PROT_READ, MAP_SHARED, fd, 0);
+	struct shared *shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
 	if (shared == MAP_FAILED)
 		return; /* all requests go to home */
 	for (struct conn *other = all; other && !c->cache; other = other->next)
@@ -116,6 +110,11 @@ void cache_detach(struct conn *c)
 		k->waiting = e->next;
 	munmap(k->shared, sizeof *k->shared);
 	free(k);
+}
+
+struct shared *cache_shared(const struct cache *k)
+{
+	return k->shared;
 }
 
 uint32_t cache_invalidations(const struct cache *k, uint64_t node)
@@ -377,6 +376,7 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	size_t size = n - sizeof in;
 	memcpy(&first, body, size < sizeof first ? size : sizeof first);
 	find_changes(&in, first, changes);
+	entries_forget(k->shared, &in, body, size);
 	int is_readdir = (in.opcode == FUSE_READDIR || in.opcode == FUSE_READDIRPLUS) && size >= sizeof(struct fuse_read_in);
 	int cacheable = in.opcode == FUSE_LOOKUP || in.opcode == FUSE_ACCESS || opens(in.opcode);
 	cacheable = cacheable && !changes[0] && in.uid && in.len == n && size <= NAME_MAX_BYTES;
@@ -407,23 +407,6 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	return n;
 }
 
-/* Count the timeouts of the entries in a reply from its request on, and end them if an invalidation of their node has come since. The
- * kernel would start them now, and has ignored the invalidation if it lacks the node (mig/homefs/coherence/late_replies.py). */
-static void shorten_entries(const struct cache *k, const struct entry *e, unsigned char *body, size_t size)
-{
-	struct fuse_direntplus d = {0};
-	size_t length = e->in.opcode == FUSE_READDIRPLUS ? FUSE_NAME_OFFSET_DIRENTPLUS : sizeof d.entry_out;
-	long age = now_ms() - e->sent_at;
-	for (size_t at = 0; at + length <= size; at += FUSE_DIRENTPLUS_SIZE(&d)) {
-		memcpy(&d, body + at, length);
-		uint32_t since = cache_invalidations(k, d.entry_out.nodeid) - e->last_invalidation;
-		long ms = since && since <= k->shared->total - e->last_invalidation ? LONG_MAX : age;
-		fuse_shorten(&d.entry_out.entry_valid, &d.entry_out.entry_valid_nsec, ms);
-		fuse_shorten(&d.entry_out.attr_valid, &d.entry_out.attr_valid_nsec, ms);
-		memcpy(body + at, &d.entry_out, sizeof d.entry_out);
-	}
-}
-
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 {
 	struct cache *k = c->cache;
@@ -450,8 +433,8 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	} else if (marks & CACHEABLE && (e->in.opcode == FUSE_READDIR || e->in.opcode == FUSE_READDIRPLUS)) {
 		keep_end(k, e, message + sizeof out, n - sizeof out);
 	}
-	if (fuse_returns_entries(e->in.opcode))
-		shorten_entries(k, e, message + sizeof out, n - sizeof out);
+	if (fuse_returns_entries(e->in.opcode) && !(out.unique & PREFETCH_NUMBER))
+		entries_reply(k->shared, e->in.opcode, e->sent_at, e->last_invalidation, message + sizeof out, n - sizeof out);
 	int is_open = opens(e->in.opcode) && !out.error && n >= sizeof out + sizeof opened;
 	if (is_open) {
 		memcpy(&opened, message + sizeof out, sizeof opened);

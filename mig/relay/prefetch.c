@@ -20,7 +20,6 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { IS_PREFETCH = 64, WOULD_PREFETCH = 128 }; /* in the last two bytes of a request's header */
 #define PREFETCHABLE (1ULL << 57)                /* in the unique number of a reply */
-#define PREFETCH_NUMBER (1ULL << 58)             /* in the unique number of a prefetch, followed by its slot */
 
 enum { STEPS = 1 << 13, BUCKETS = 1 << 12, MAX_BODY = 256, ASKED = 64, SLOTS = 512, KEEP_MS = 900 };
 enum { MAX_SKIPPED = 1024, NODES = 1 << 14, SOON_MS = 100 }; /* an entry that expires within SOON_MS counts as expired */
@@ -171,8 +170,13 @@ static int valid_entry(const struct conn *c, const struct step *s, struct fuse_e
 static int answer(struct conn *c, uint64_t unique, struct step *s)
 {
 	struct fuse_entry_out e;
-	if (!valid_entry(c, s, &e) || !fuse_reply(c->plain, unique, 0, &e, sizeof e))
+	if (!valid_entry(c, s, &e))
 		return 0;
+	entries_deliver(cache_shared(c->cache), e.nodeid);
+	if (s->slot->generation != generation(c, s) || !fuse_reply(c->plain, unique, 0, &e, sizeof e)) {
+		entries_withdraw(cache_shared(c->cache), e.nodeid);
+		return 0;
+	}
 	s->slot->entry.nodeid = 0; /* the kernel has its lookup count now */
 	note_entry(c, s, &e);
 	return 1;

@@ -2,6 +2,7 @@
 #ifndef RELAY_H
 #define RELAY_H
 #define _GNU_SOURCE
+#include "shared.h"
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <openssl/ssl.h>
@@ -14,6 +15,7 @@ enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TE
 #define CACHEABLE (1ULL << 63) /* marks in the unique number of a FUSE reply (mig/homefs/protocol.py) */
 #define LEASED (1ULL << 56)    /* likewise: the kernel may cache the missing names, or an open may stay local for longer */
 #define DROP_ALL (1ULL << 62)
+#define PREFETCH_NUMBER (1ULL << 58) /* in the unique number of a prefetch, followed by its slot */
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */
 #ifndef TCP_RTO_MAX_MS
@@ -176,10 +178,10 @@ void release_order_exempt(struct conn *c, int fd); /* never hold c, which may be
 void release_order_stop(const struct conn *c);     /* the connection is dead */
 
 /* cache.c */
-enum { GENERATIONS = 1 << 14 };            /* also in mig/homefs/protocol.py */
 enum { MISSING_MS = 3000 };                /* how long a cached reply other than an open is repeated; MISSING_S there */
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
+struct shared *cache_shared(const struct cache *k);
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */
@@ -191,6 +193,13 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* retur
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */
 size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages for home, and returns their length */
+
+/* entries.c */
+void entries_deliver(struct shared *shared, uint64_t node);  /* the kernel will get its entry, unless an invalidation has come by now */
+void entries_withdraw(struct shared *shared, uint64_t node); /* it will not after all */
+void entries_forget(struct shared *shared, const struct fuse_in_header *in, const unsigned char *body, size_t size); /* any request */
+/* Deliver the entries in a reply. Their timeouts count from the request on, and end if their node was invalidated since. */
+void entries_reply(struct shared *shared, uint32_t opcode, long sent_at, uint32_t last_invalidation, unsigned char *body, size_t size);
 
 /* listing.c */
 struct listing {

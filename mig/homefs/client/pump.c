@@ -8,10 +8,11 @@
  * directory's lock, and the reply to its holder can wait for them (NOTIFY_INODE_BARRIER).
  */
 #define _GNU_SOURCE
+#include "../../relay/shared.h"
 #include <errno.h>
 #include <linux/fuse.h>
+#include <poll.h>
 #include <pthread.h>
-#include <stdatomic.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
@@ -20,15 +21,11 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { MAX_MESSAGE = (1 << 20) + (64 << 10), GENERATIONS = 1 << 14 };
+enum { MAX_MESSAGE = (1 << 20) + (64 << 10) };
 enum { NOTIFY_BARRIER = 0, NOTIFY_RENAMED = 4096, NOTIFY_INODE_BARRIER = 4097, BARRIER_ACK = 2, INODE_BARRIER_ACK = 3 };
 
 enum { MAX_QUEUED = 16 << 20, STACK = 256 << 10 }; /* bytes */
-
-struct shared {
-	uint64_t mount;
-	_Atomic uint32_t generations[GENERATIONS], total;
-}; /* as in mig/relay/cache.c */
+enum { INODE_WAIT_MS = 3000 };                     /* for all invalidations before one barrier; less than home waits for that */
 
 struct queued {
 	struct queued *next;
@@ -38,6 +35,7 @@ struct queued {
 struct pump {
 	int device, connection, renamed;
 	struct shared *shared;
+	int waited_ms;        /* for inodes, by the first thread since the last barrier */
 	pthread_mutex_t lock; /* for the following, which are the second thread's queue */
 	pthread_cond_t changed;
 	struct queued *first, *last; /* a message stays here until it is done */
@@ -50,21 +48,43 @@ static int acknowledge(const struct pump *p, char ack)
 	return send(p->connection, &ack, 1, MSG_NOSIGNAL) == 1;
 }
 
-/* Handle one message: acknowledge a barrier, queue a renamed path, or write a notification to the kernel. Returns 0 if the connection or
- * the mount has ended. */
-static int forward(const struct pump *p, const struct fuse_out_header *head, const char *message)
+/* Return whether to repeat an invalidation that the kernel has ignored, because it is about to create the inode (mig/relay/entries.c). */
+static int await_inode(struct pump *p, uint64_t node)
+{
+	struct pollfd ends[] = {{p->connection, POLLRDHUP, 0}, {p->device, 0, 0}};
+	uint32_t mark = node;
+	if (p->shared->delivered[node % GENERATIONS] != mark)
+		return 0;
+	if (p->waited_ms++ < INODE_WAIT_MS)
+		return poll(ends, 2, 1) <= 0;
+	atomic_compare_exchange_strong(&p->shared->delivered[node % GENERATIONS], &mark, 0); /* the kernel may have refused the entry */
+	return 0;
+}
+
+static int invalidate_inode(struct pump *p, const struct fuse_out_header *head, const char *message)
 {
 	uint64_t node;
+	int error;
+	memcpy(&node, message + sizeof *head, sizeof node);
+	p->shared->generations[node % GENERATIONS] = ++p->shared->total; /* the total first: the relay reads it last */
+	do
+		error = write(p->device, message, head->len) < 0 ? errno : 0;
+	while (error == ENOENT && await_inode(p, node));
+	return !error || error == ENOENT || error == EINVAL;
+}
+
+/* Handle one message: acknowledge a barrier, queue a renamed path, or write a notification to the kernel. Returns 0 if the connection or
+ * the mount has ended. */
+static int forward(struct pump *p, const struct fuse_out_header *head, const char *message)
+{
 	if ((head->error == NOTIFY_BARRIER || head->error == NOTIFY_INODE_BARRIER) && !head->unique)
 		return acknowledge(p, head->error == NOTIFY_BARRIER ? BARRIER_ACK : INODE_BARRIER_ACK);
 	if (head->error == NOTIFY_RENAMED && !head->unique) { /* a path that does not fit is still looked up, after the signal */
 		send(p->renamed, message + sizeof *head, head->len - sizeof *head, MSG_DONTWAIT | MSG_NOSIGNAL);
 		return 1;
 	}
-	if (head->error == FUSE_NOTIFY_INVAL_INODE && head->len >= sizeof *head + sizeof node) {
-		memcpy(&node, message + sizeof *head, sizeof node);
-		p->shared->generations[node % GENERATIONS] = ++p->shared->total; /* the total first: the relay reads it last */
-	}
+	if (head->error == FUSE_NOTIFY_INVAL_INODE && head->len >= sizeof *head + sizeof(uint64_t))
+		return invalidate_inode(p, head, message);
 	return write(p->device, message, head->len) >= 0 || errno == ENOENT || errno == EINVAL; /* the node is not cached */
 }
 
@@ -96,6 +116,8 @@ static void *forward_queued(void *pump)
 static int dispatch(struct pump *p, const struct fuse_out_header *head, const char *message)
 {
 	struct queued *q = NULL;
+	if (head->error == NOTIFY_BARRIER)
+		p->waited_ms = 0;
 	pthread_mutex_lock(&p->lock);
 	int follows = p->first && (head->error == NOTIFY_BARRIER || head->error == NOTIFY_RENAMED);
 	int is_queued = follows || head->error == FUSE_NOTIFY_INVAL_ENTRY;

@@ -42,7 +42,7 @@ def generations() -> int:
     fd = os.memfd_create("mig-generations")
     try:
         write_all(fd, os.urandom(p.U64.size))  # identifies the mount
-        os.ftruncate(fd, p.U64.size + (p.GENERATIONS + 1) * p.U32.size)  # the last counts those of all nodes
+        os.ftruncate(fd, p.U64.size + (2 * p.GENERATIONS + 1) * p.U32.size)  # mig/relay/shared.h
     except OSError:
         os.close(fd)
         raise

@@ -2,8 +2,9 @@
 
 import fcntl
 import os
+import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -52,6 +53,17 @@ class Slow:
 Channel.__init__ = lambda self, sock, *rest, inner=Channel.__init__: inner(self, Slow(sock), *rest)
 """
 """A change with which an entry stays on its way to the host while ``gate`` is locked, as after packet loss.  ``held`` then gets a "."."""
+_SLOW_READS = """
+import fcntl
+from mig.homefs.operations import Operations
+def read(self, r, inner=Operations.read, gate=open({gate!r}, "w"), held=open({held!r}, "ab", 0)):
+    held.write(b".")
+    fcntl.flock(gate, fcntl.LOCK_EX); fcntl.flock(gate, fcntl.LOCK_UN)
+    return inner(self, r)
+Operations.read = read
+"""
+"""A change with which a READ waits while ``gate`` is locked.  ``held`` then gets a "."."""
+_INODE_WAIT_S = 3.0  # INODE_WAIT_MS in mig/homefs/client/pump.c
 
 
 def test_a_reply_under_a_lock_follows_invalidations_behind_a_blocked_entry(tmp_path):
@@ -146,3 +158,30 @@ def test_an_entry_that_the_network_delays_is_not_cached_beyond_a_change(tmp_path
         else:
             (guest.here / "d/it.h").unlink()
             assert not guest.ask(_FINDS)
+
+
+def test_a_change_between_a_reply_and_the_creation_of_its_inode_is_seen(tmp_path):
+    """The host's kernel has the reply to a READDIRPLUS, and stalls in a page fault on the caller's buffer at the first name."""
+    change = _SLOW_READS.format(gate=str(tmp_path / "gate"), held=str(tmp_path / "held"))
+    with RelayedGuest.served(tmp_path, change) as guest, ThreadPoolExecutor() as pool, open(tmp_path / "gate", "w") as gate:
+
+        def modes_in_time():
+            d = tempfile.mkdtemp(dir=guest.here).rpartition("/")[2]
+            for name in "abc":
+                put(guest.here / d / name, "")
+            put(guest.here / f"{d}.buffer", "." * (1 << 20))  # too large to come with its open
+            guest.do(f"d = os.open('{d}', os.O_RDONLY); m = mmap.mmap(os.open('{d}.buffer', os.O_RDONLY), 4096, mmap.MAP_PRIVATE)")
+            (tmp_path / "held").write_text("")
+            fcntl.flock(gate, fcntl.LOCK_EX)
+            listed = pool.submit(guest.ask, "ctypes.CDLL(None).getdents64(d, (ctypes.c_char * 4096).from_buffer(m), 4096)", barrier=False)
+            until((tmp_path / "held").read_text, "the page fault")
+            began = time.monotonic()
+            for name in "abc":
+                (guest.here / d / name).chmod(0o600)
+            wait([passed := pool.submit(guest.home.pass_barrier)], 0.2)  # it passes by now only if the invalidations are lost
+            fcntl.flock(gate, fcntl.LOCK_UN)
+            assert listed.result() > 0
+            passed.result()
+            return time.monotonic() - began < _INODE_WAIT_S and guest.ask("[os.stat(n, dir_fd=d).st_mode & 0o777 for n in 'abc']")
+
+        assert until(modes_in_time) == [0o600] * 3
