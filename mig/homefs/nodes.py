@@ -234,7 +234,7 @@ class NodeTable(CachedMetadata):
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
 
     def attributes_ahead(self, node_id: int) -> bytes:
-        """Return a cacheable reply to a GETATTR of an open file that has not come yet, or nothing.
+        """Return a cacheable reply to a GETATTR that has not come yet, or nothing.
 
         The host's kernel may never get it, so it must agree with what that has cached.
         """
@@ -244,13 +244,15 @@ class NodeTable(CachedMetadata):
         if mode not in (None, CacheMode.ALONE) or self._stale.leads_to(node_id) or is_resized:
             return b""
         is_watched = self._changes.files.is_watched(node.key) if node.regular else self._changes.reports_all(node.key)
-        if not is_watched or not node.handles or not self._reports_all(node.parent):
+        if not is_watched or not self._reports_all(node.parent):
+            return b""
+        if not node.handles and now < node.bare_until:
             return b""
         with self._lock:
             is_recorded = bool(node.attrs_until) and not node.dropped
             if node.attrs_until and not (node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership):
                 return b""
-            self._grant_attributes(node, st, mode, now)  # always granted, because the file is open
+            self._grant_attributes(node, st, mode, now)  # always granted, after the checks above
         return self._validity.attributes(node, st, keep=True) if is_recorded or is_unchanged(st, os.stat(node.fd)) else b""
 
     def _raise_size(self, node: Node, st: os.stat_result, read_after: float) -> None:

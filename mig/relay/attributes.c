@@ -1,48 +1,79 @@
 /* attributes: the host's relay answers a GETATTR with the attributes that home has attached to an earlier reply.
  *
- * The kernel drops a file's cached atime after each READ, and a directory's after each READDIR, so the next stat asks again; tar, SQLite
- * and rm do that for each file. Home attaches the attributes if it has recorded them as cached (mig/homefs/nodes.py). They are valid until
- * their timeout, an invalidation, or a request that may change them. behind.c asks for them only while no other request is outstanding.
+ * The kernel drops a file's cached atime after each READ, a directory's after each READDIR, and the ctime of a file that loses a name, so
+ * the next stat asks again; tar, SQLite, rm and git do that for each file. Home attaches the attributes if it has recorded them as cached
+ * (mig/homefs/nodes.py). They are valid until their timeout, an invalidation, or a request that may change them. behind.c asks for them only
+ * while no other request is outstanding.
+ *
+ * Only the reply to an UNLINK or RENAME tells which files that has changed (mig/homefs/coherence/lost_names.py). Until then, none is answered.
  */
 #include "relay.h"
 #include "fuse.h"
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <string.h>
+#include <sys/stat.h>
 
-enum { SLOTS = 64 };
+enum { SLOTS = 1024 };
 
 static struct slot {
 	uint64_t node, unique; /* unique: of the request whose reply may bring them; 0 once it has */
+	uint64_t serial;
 	uint32_t generation;
 	long sent_at;
 	struct fuse_attr_out out;
-} slots[SLOTS];
+} slots[SLOTS], unnamed; /* the latter is for an UNLINK or RENAME, until its reply names the node */
+static uint64_t serials, files_dropped, directories_dropped; /* the last serial: of all slots, and of those that are no longer valid */
+static int losing; /* the outstanding requests that take a name from a file */
 
-void attributes_forget(const struct fuse_in_header *in, uint32_t flags)
+static int takes_name(uint32_t opcode)
+{
+	return opcode == FUSE_UNLINK || opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
+}
+
+static void drop(uint64_t node)
+{
+	if (slots[node % SLOTS].node == node)
+		slots[node % SLOTS].node = 0;
+}
+
+void attributes_forget(const struct fuse_in_header *in, uint64_t first)
 {
 	switch (in->opcode) {
 	case FUSE_LOOKUP: case FUSE_ACCESS: case FUSE_OPENDIR: case FUSE_RELEASE: case FUSE_RELEASEDIR: case FUSE_FLUSH: case FUSE_STATFS:
 	case FUSE_GETXATTR: case FUSE_LISTXATTR: case FUSE_GETLK: case FUSE_SETLK: case FUSE_SETLKW:
 		return;
-	case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_RENAME: case FUSE_RENAME2: case FUSE_LINK: case FUSE_COPY_FILE_RANGE:
-		for (int i = 0; i < SLOTS; i++) /* they change a node that is not in the header */
-			slots[i].node = 0;
-		return;
+	case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_RENAME: case FUSE_RENAME2:
+		directories_dropped = serials;
+		break;
+	case FUSE_LINK:
+		drop(first);
+		break;
+	case FUSE_COPY_FILE_RANGE: /* its target is not in the header */
+		files_dropped = serials;
+		break;
 	case FUSE_OPEN:
-		if (!(flags & (O_ACCMODE | O_TRUNC)))
+		if (!(first & (O_ACCMODE | O_TRUNC)))
 			return;
 	}
-	if (slots[in->nodeid % SLOTS].node == in->nodeid)
-		slots[in->nodeid % SLOTS].node = 0;
+	drop(in->nodeid);
+	unnamed.unique = 0;
 }
 
-int attributes_await(const struct fuse_in_header *in, uint32_t generation, int wants_names)
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, int is_alone, int wants_names)
 {
-	if (!wants_names && in->opcode != FUSE_OPEN && in->opcode != FUSE_READ && in->opcode != FUSE_READDIR && in->opcode != FUSE_READDIRPLUS)
+	int reads = wants_names || in->opcode == FUSE_OPEN || in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
+	losing += takes_name(in->opcode);
+	if (!in->uid || !is_alone || (!reads && !takes_name(in->opcode)))
 		return 0;
-	slots[in->nodeid % SLOTS] = (struct slot){in->nodeid, in->unique, generation, .sent_at = now_ms()};
+	*(reads ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, .sent_at = now_ms()};
 	return 1;
+}
+
+static size_t cut(unsigned char *message, size_t n)
+{
+	memcpy(message, &(uint32_t){n}, sizeof(uint32_t));
+	return n;
 }
 
 size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n)
@@ -51,21 +82,43 @@ size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, s
 	if (n < sizeof(struct fuse_out_header) + sizeof s->out)
 		return n;
 	n -= sizeof s->out;
-	memcpy(message, &(uint32_t){n}, sizeof(uint32_t));
 	if (s->node == node && s->unique == unique) {
 		memcpy(&s->out, message + n, sizeof s->out);
 		s->unique = 0;
 	}
-	return n;
+	return cut(message, n);
+}
+
+size_t attributes_take_lost(const struct cache *k, uint32_t opcode, uint64_t unique, uint32_t invalidations, uint32_t epoch, unsigned char *message, size_t n)
+{
+	struct {
+		struct fuse_out_header head;
+		uint64_t node, replaced;
+		struct fuse_attr_out out;
+	} m;
+	if (!takes_name(opcode))
+		return n;
+	losing--;
+	if (n != sizeof m) {
+		files_dropped = serials;
+		return n;
+	}
+	memcpy(&m, message, sizeof m);
+	drop(m.node);
+	drop(m.replaced);
+	uint32_t generation = cache_invalidations(k, m.node) + epoch;
+	if (unnamed.unique == unique && S_ISREG(m.out.attr.mode) && invalidations == cache_all_invalidations(k))
+		slots[m.node % SLOTS] = (struct slot){m.node, 0, unnamed.serial, generation, unnamed.sent_at, m.out};
+	return cut(message, sizeof m.head);
 }
 
 int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation)
 {
 	const struct slot *s = &slots[in->nodeid % SLOTS];
 	struct fuse_attr_out out = s->out;
-	long left_ms = (long)(uint16_t)out.attr_valid * 1000 + out.attr_valid_nsec / 1000000 - (now_ms() - s->sent_at);
-	if (s->node != in->nodeid || s->unique || s->generation != generation || left_ms <= 0)
+	if (s->node != in->nodeid || s->unique || s->generation != generation || losing)
 		return 0;
-	out.attr_valid = left_ms / 1000, out.attr_valid_nsec = left_ms % 1000 * 1000000;
-	return fuse_reply(device, in->unique, 0, &out, sizeof out);
+	if (s->serial <= (S_ISDIR(out.attr.mode) ? directories_dropped : files_dropped))
+		return 0;
+	return fuse_shorten(&out.attr_valid, &out.attr_valid_nsec, now_ms() - s->sent_at) && fuse_reply(device, in->unique, 0, &out, sizeof out);
 }

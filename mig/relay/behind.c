@@ -309,7 +309,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
 	if (wants_names)
 		fuse_add_flag(message, WANTS_NAMES);
-	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch, wants_names))
+	if (attributes_await(in, r->wanted.generation + epoch, !is_busy(NULL), wants_names))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
@@ -336,7 +336,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
 	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags))
-		attributes_forget(&in, b.open.flags);
+		attributes_forget(&in, b.handle);
 	if (is_answered) {
 		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
 			flush();
@@ -347,7 +347,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	epoch += revokes_all(&in, &b);
 	if (!(n = cache_request(c, message, n)))
 		return 0;
-	attributes_forget(&in, b.open.flags);
+	attributes_forget(&in, b.handle);
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
@@ -401,6 +401,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	if (r) {
 		*at = r->next;
 		confirm(r->confirms);
+		n = attributes_take_lost(mount, r->opcode, unique, r->invalidations, r->wanted.epoch, message, n);
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
 		if (r->opcode == FUSE_OPENDIR && !out.error)

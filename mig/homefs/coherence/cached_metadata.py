@@ -86,6 +86,10 @@ class CachedMetadata(NodeIndex):
         """Return the node that the host may have cached for ``name``, or 0."""
         return self._entries.node((directory, name))
 
+    def dentry(self, directory: int, name: bytes) -> Node | None:
+        """Return the node to which ``name`` leads in the host's dentry cache, even if that entry has expired."""
+        return self.by_id.get(self._dentries.get((directory, name), 0))
+
     def check_not_stale(self, node: Node) -> None:
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
         if self._stale.leads_to(node.id):
@@ -165,7 +169,7 @@ class CachedMetadata(NodeIndex):
 
     def _loses_name(self, name: Name, *, is_moved: bool) -> Node | None:
         """Record what the host's kernel does to the attributes of a regular file whose ``name`` it moves or removes, and return that."""
-        if (node := self.by_id.get(self._dentries.get(name, 0))) is None or not node.regular:
+        if (node := self.dentry(*name)) is None or not node.regular:
             return None
         mode, uid, gid, links = node.sent_ownership
         node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()

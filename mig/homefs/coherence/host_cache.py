@@ -11,7 +11,7 @@ all such replies for it, so they are ordered like its attributes: before later r
   guest may have it mapped, so a change invalidates its pages too.
 * The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
 * Attributes come with the end of a file or directory, and when a changed file is opened for writing (``mig/relay/attributes.c``).  They
-  are revoked like those that the kernel has.
+  also come when a file loses a name (:mod:`.lost_names`), and are revoked like those that the kernel has.
 * The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
@@ -38,6 +38,7 @@ from mig.homefs.coherence.early_readdir import EarlyReaddirLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.listings import ListingLayer
+from mig.homefs.coherence.lost_names import LostNameLayer
 from mig.homefs.coherence.readdir_cache import ReaddirCacheLayer
 from mig.homefs.coherence.xattrs import XattrLayer
 from mig.homefs.guest import Key
@@ -118,7 +119,7 @@ class HostCacheLayer:
         own[p.RELEASEDIR] = self._release
         xattrs = XattrLayer(self._o, self._track_access, lambda: self._policy.opens)
         early = EarlyReaddirLayer(self._o, xattrs.note_listed, lambda: self._policy.opens and not self._hides())
-        table = early.wrap(self._directories.wrap(xattrs.wrap(table)))
+        table = early.wrap(self._directories.wrap(xattrs.wrap(LostNameLayer(self._o.nodes).wrap(table))))
         return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
