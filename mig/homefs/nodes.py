@@ -239,20 +239,19 @@ class NodeTable(CachedMetadata):
         The host's kernel may never get it, so it must agree with what that has cached.
         """
         node, now = self.get(node_id), time.monotonic()
-        mode, st = self._mode_of(node), os.stat(node.fd)
+        is_watched = self._changes.files.is_watched(node.key) if node.regular else self._changes.reports_all(node.key)
+        if not is_watched or not self._reports_all(node.parent) or (not node.handles and now < node.bare_until):
+            return b""
+        mode, st = self._mode_of(node), os.stat(node.fd)  # on a local file system, so this does not fail
         is_resized = node.regular and (node.has_shrunk or st.st_size != node.host_size)
         if mode not in (None, CacheMode.ALONE) or self._stale.leads_to(node_id) or is_resized:
-            return b""
-        is_watched = self._changes.files.is_watched(node.key) if node.regular else self._changes.reports_all(node.key)
-        if not is_watched or not self._reports_all(node.parent):
-            return b""
-        if not node.handles and now < node.bare_until:
             return b""
         with self._lock:
             is_recorded = bool(node.attrs_until) and not node.dropped
             if node.attrs_until and not (node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership):
                 return b""
-            self._grant_attributes(node, st, mode, now)  # always granted, after the checks above
+            if not self._grant_attributes(node, st, mode, now):
+                return b""
         return self._validity.attributes(node, st, keep=True) if is_recorded or is_unchanged(st, os.stat(node.fd)) else b""
 
     def _raise_size(self, node: Node, st: os.stat_result, read_after: float) -> None:

@@ -60,13 +60,13 @@ void attributes_forget(const struct fuse_in_header *in, uint64_t first)
 	unnamed.unique = 0;
 }
 
-int attributes_await(const struct fuse_in_header *in, uint32_t generation, int is_alone, int wants_names)
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, int is_alone, int is_wanted)
 {
-	int reads = wants_names || in->opcode == FUSE_OPEN || in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
+	int is_own = is_wanted || in->opcode == FUSE_OPEN || in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
 	losing += takes_name(in->opcode);
-	if (!in->uid || !is_alone || (!reads && !takes_name(in->opcode)))
+	if (!in->uid || !is_alone || (!is_own && !takes_name(in->opcode)))
 		return 0;
-	*(reads ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, .sent_at = now_ms()};
+	*(is_own ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, .sent_at = now_ms()};
 	return 1;
 }
 

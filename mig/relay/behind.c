@@ -309,7 +309,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
 	if (wants_names)
 		fuse_add_flag(message, WANTS_NAMES);
-	if (attributes_await(in, r->wanted.generation + epoch, !is_busy(NULL), wants_names))
+	int commits = in->opcode == FUSE_FSYNC && was_locked[in->nodeid % NODES]; /* a database's next transaction begins with a stat or read */
+	if (attributes_await(in, r->wanted.generation + epoch, !is_busy(NULL), wants_names || commits))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);

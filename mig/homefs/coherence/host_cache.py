@@ -11,7 +11,7 @@ all such replies for it, so they are ordered like its attributes: before later r
   guest may have it mapped, so a change invalidates its pages too.
 * The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
 * Attributes come with the end of a file or directory, and when a changed file is opened for writing (``mig/relay/attributes.c``).  They
-  also come when a file loses a name (:mod:`.lost_names`), and are revoked like those that the kernel has.
+  also come when a file loses a name (:mod:`.lost_names`) or a locked one is synced, and are revoked like those that the kernel has.
 * The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
@@ -116,7 +116,7 @@ class HostCacheLayer:
         own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
         own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir, p.OPENDIR: self._opendir}
-        own[p.RELEASEDIR] = self._release
+        own |= {p.RELEASEDIR: self._release, p.FSYNC: self._fsync}
         xattrs = XattrLayer(self._o, self._track_access, lambda: self._policy.opens)
         early = EarlyReaddirLayer(self._o, xattrs.note_listed, lambda: self._policy.opens and not self._hides())
         table = early.wrap(self._directories.wrap(xattrs.wrap(LostNameLayer(self._o.nodes).wrap(table))))
@@ -199,6 +199,14 @@ class HostCacheLayer:
                 r.data[reply : reply + len(attributes)] = attributes
                 r.unique |= p.HAS_ATTRIBUTES
                 return reply + len(attributes)
+        return reply
+
+    def _fsync(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        """Attach the attributes, unless they may tell of changes whose invalidations are under way.  FSYNC cannot wait for those."""
+        reply = inner(r)
+        if r.cache & p.WANTS_ATTRIBUTES and reply == b"" and (attributes := self._o.nodes.attributes_ahead(r.node)) and not self._lags():
+            r.unique |= p.HAS_ATTRIBUTES
+            return attributes
         return reply
 
     def _is_at_end(self, r: Request, n: int) -> bool:

@@ -389,3 +389,13 @@ for size in {sizes}:
     os.write(fd, b'x'), os.close(fd)
 os.unlink('out')"""
     until(lambda: waits(guest, reopens, p.GETATTR) < 10)
+
+
+def test_a_stat_after_a_commit_does_not_wait_and_hides_no_later_change(guest: RelayedGuest) -> None:
+    guest.do("fd = os.open('db', os.O_RDWR | os.O_CREAT); fcntl.lockf(fd, fcntl.LOCK_EX)")
+    commit = "os.pwrite(fd, b'data', 0); os.fsync(fd); st = os.fstat(fd)"
+    until(lambda: not waits(guest, commit, p.GETATTR))
+    assert guest.ask("st.st_size, st.st_mtime_ns") == [4, (guest.here / "db").stat().st_mtime_ns]
+    guest.do("os.pwrite(fd, b'data', 0); os.fsync(fd)")
+    os.truncate(guest.here / "db", 1)
+    assert guest.ask("os.fstat(fd).st_size, os.pread(fd, 9, 0).decode()") == [1, "d"]
