@@ -16,8 +16,8 @@ from mig.cell.resources.local_calls import OnFailure
 from mig.homefs import ioctls
 from mig.homefs.callers import REPORT_BURST, REPORT_INTERVAL_S
 from mig.homefs.inode_numbers import may_be
-from mig.kernel import clocks, procfs
-from mig.kernel.tracepoints import Counter, Recorder, Sample
+from mig.kernel import procfs
+from mig.kernel.tracepoints import Counter, Recorder, Sample, now_ns
 
 MAX_BUFFERS = 128
 """The most small buffers that are sure to fit into the 256 pages of one FUSE request."""
@@ -43,12 +43,9 @@ class _Watch:
         self._conditions = dict.fromkeys((_LSEEK, _WRITE, _CLOSE), f"fd == {fd}") | {_DUP2: f"newfd == {fd}", _EXEC: "pid > 0"}
         self._conditions |= {_WRITEV: f"fd == {fd} && vlen <= {MAX_BUFFERS}", _SPLIT: f"fd == {fd} && vlen > {MAX_BUFFERS}"}
         self._recorders: dict[tuple[int, str], Recorder] = {}  # by thread and kind of call
-        self._path, self._is_stale, self._offset_ns = "", False, clocks.monotonic_offset()
+        self._path, self._is_stale = "", False
         self._read_ns = self._unreported_until_ns = 0
         self._full_ns = 0  # when home's token bucket will be full again
-
-    def _now_ns(self) -> int:
-        return time.monotonic_ns() - self._offset_ns
 
     @property
     def follows_writes(self) -> bool:
@@ -62,7 +59,7 @@ class _Watch:
 
     def report(self, path: str, appender: int, threads: list[int]) -> None:
         """Note home's report of an append to ``path`` that has yet to return. Call :meth:`take` first. Raises ``OSError``."""
-        self._path, self._is_stale, now = path, True, self._now_ns()
+        self._path, self._is_stale, now = path, True, now_ns()
         self._full_ns = max(self._full_ns, now) + _INTERVAL_NS
         if self._full_ns - now > (REPORT_BURST - 1) * _INTERVAL_NS:
             self._unreported_until_ns = now + _INTERVAL_NS
@@ -99,7 +96,7 @@ class _Watch:
         """Return the calls with their kinds, and for each kind of which some are lost the time up to which none is."""
         calls: list[tuple[Sample, str]] = []
         cut_ns: dict[str, int] = {}
-        is_idle, since, self._read_ns = self.is_idle, self._read_ns, self._now_ns()
+        is_idle, since, self._read_ns = self.is_idle, self._read_ns, now_ns()
         exited = {tid for tid in {tid for tid, _ in self._recorders} if procfs.state(tid) in (None, "Z")}
         for (tid, event), recorder in list(self._recorders.items()):
             new, is_overrun = recorder.take(until_ns=math.inf if tid in exited else self._read_ns)
