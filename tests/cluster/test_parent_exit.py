@@ -112,8 +112,9 @@ def test_another_users_parent_refuses_the_probe_as_at_home(lab: Any) -> None:
 
 def test_a_refused_probe_for_the_leader_of_its_terminal_is_reported(lab: Any) -> None:
     shell = lab.pty("n1", ["bash", "--norc", "-i"], 1000)
-    shell.sendline("mosrun -N n2 sh -c 'kill -0 $PPID'")
-    shell.expect("has failed with EPERM")
+    shell.sendline("mosrun -N n2 sh -c 'echo parent=$PPID; kill -0 $PPID'")
+    shell.expect(r"parent=(\d+)\r")
+    shell.expect(f"for process {int(shell.match[1])}, its parent, has failed with EPERM")
     shell.sendline("exit")
 
 

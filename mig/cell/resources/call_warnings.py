@@ -168,11 +168,11 @@ class CallWarnings:
             accepted = f'comm == "{FOSTER}" && code <= 0 && sig != {signal.SIGCHLD:d}'
             self._add(partial(Counter, "signal/signal_generate", accepted, cgroup=str(cgroup)), warning)
         refused = at_home.intersection(at_home if facts.may_signal is None else facts.may_signal) - {spec.users_parent}
-        if refused and facts.uid:
-            probes = f"sig == 0 && ({' || '.join(f'pid == {pid}' for pid in sorted(refused))})"
-            what = f"its kill -0 for its parent, or the leader of its session or process group, has failed with EPERM on {self._node}"
+        roles = {facts.pgid: "the leader of its process group", facts.sid: "the leader of its session", facts.ppid: "its parent"}
+        for pid in sorted(refused) if facts.uid else ():
+            what = f"its kill -0 for process {pid}, {roles[pid]}, has failed with EPERM on {self._node}"
             warning = f"{what}, which a shell takes for its exit; if it watches that process, run it without moves or checkpoints"
-            self._add(partial(Counter, "syscalls/sys_enter_kill", probes, cgroup=str(cgroup)), warning)
+            self._add(partial(Counter, "syscalls/sys_enter_kill", f"sig == 0 && pid == {pid}", cgroup=str(cgroup)), warning)
 
     def watch_files(self, cgroup: Path, device: int) -> None:
         """Detect the requests about home's files, the mount ``device``, that this kernel grants itself."""
