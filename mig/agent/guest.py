@@ -42,6 +42,8 @@ class HomeGuest:
         """When the process was first inspected, and what it had open just before."""
         self.facts = f = gather(pid, at_exec=starter is not None)
         """The facts of the process as it left home."""
+        self.has_lost_parent = False
+        """Whether the job was resumed from a checkpoint by another process than its parent."""
         self.life = Life()
         self.tasks = Tasks(self.report_error)
         self.row = GuestState(
@@ -102,6 +104,11 @@ class HomeGuest:
     def set_facts(self, facts: ProcessFacts) -> None:
         self.facts = facts
         self.update(comm=facts.comm)
+
+    def resume_as(self, facts: ProcessFacts) -> None:
+        """Take the facts of a checkpointed job, whose deputy the process at home is to become."""
+        self.has_lost_parent = facts.ppid > 1 and (facts.ppid, facts.boot) != (self.facts.ppid, self.facts.boot)
+        self.set_facts(facts)
 
     def new_move_id(self) -> str:
         return f"{self.node.id}-{self.pid}-{time.time_ns()}"

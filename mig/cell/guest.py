@@ -38,8 +38,6 @@ class Guest:
         """False once the placeholder for its parent has exited (:mod:`mig.cell.children.parent_exit`)."""
         self.warnings: list[str] = []
         self.waits = OverdueWaits()
-        self.resumed_ns = 0
-        """The monotonic time at which it began to run here."""
         self._resumed_by = 0.0
         self._signalled_at: float | None = None
 
@@ -105,7 +103,7 @@ class Guest:
 
     def on_resume(self) -> None:
         """Note that the restored guest has been thawed."""
-        self.resumed_ns, self._resumed_by = time.monotonic_ns(), time.monotonic() + _RESUME_S
+        self._resumed_by = time.monotonic() + _RESUME_S
 
     async def wait_until_resumed(self) -> None:
         """Wait until each restored thread has run, because a signal cannot interrupt a system call that it has not repeated yet."""
@@ -182,7 +180,4 @@ def _runnable(pids: list[int]) -> dict[int, int]:
 
 def is_reverse_deputy(pid: int) -> bool:
     """Return whether the process would pass a signal with a sender on to a part, which has had it from its own deputy."""
-    try:
-        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)") == "deputy-reverse"
-    except FileNotFoundError:  # its main thread has exited
-        return False
+    return procfs.program(pid) == "deputy-reverse"

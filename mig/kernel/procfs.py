@@ -186,6 +186,14 @@ def comm(pid: int) -> str:
     return os.fsdecode(_read(pid, "comm")[:-1])
 
 
+def program(pid: int) -> str | None:
+    """Return the file name of the program that a process executes, or None if its main thread has exited."""
+    try:
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).removesuffix(" (deleted)")
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+
+
 def cmdline(pid: int) -> list[bytes]:
     """Return the process's current argv. Empty for kernel threads, zombies, and programs that erased it."""
     b = _read(pid, "cmdline")

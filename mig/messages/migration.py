@@ -173,6 +173,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """The guest's CPU seconds as last reported to home. After a restart they include the work that was lost."""
     children: bool | None = None
     """Whether home reserves PID ranges and creates child deputies (:mod:`mig.messages.children`)."""
+    lost_parent: bool | None = None
+    """Whether the job was resumed from a checkpoint without its parent, whose exit home therefore never reports."""
     relatives: dict[int, int] | None = None
     """For a part: the process group of each other process of its job, by PID (:mod:`mig.cell.split.relatives`)."""
     mount: str | None = None

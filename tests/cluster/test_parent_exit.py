@@ -166,5 +166,14 @@ def test_a_single_stale_answer_is_reported(lab: Any, check: str) -> None:
     assert len(answer(lab, *orphan(lab, int(signal.SIGUSR2), check))[1]) == 1
 
 
+def test_a_stale_answer_at_the_start_of_another_program_is_reported(lab: Any) -> None:
+    program = "import os, signal; os.getppid(); signal.sigwait([signal.SIGUSR1])"
+    top, pid = orphan(lab, int(signal.SIGUSR2), f"os.execlp('python3', 'python3', '-Sc', {program!r})")
+    lab.signal("n1", pid, signal.SIGUSR1)
+    lab.wait_for(lambda: lab.events("n1", kind="error", pid=pid), "its user is told")
+    (warning,) = answer(lab, top, pid)[1]
+    assert "has exited, which it did not see" in warning
+
+
 def test_the_start_of_a_shell_is_not(lab: Any) -> None:
     assert answer(lab, *orphan(lab, int(signal.SIGUSR2), "os.execlp('bash', 'bash', '-c', 'sh -c true; echo ran')")) == ("ran\n", [])

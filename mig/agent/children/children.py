@@ -221,8 +221,8 @@ class Children:
             self._epoch, self._deputies.processes = epoch, {}
             self._reservations.release(lambda e: e < epoch)
             self.report_and_warn(
-                f"{self._guest.row.where} runs an older version, which kills the processes that outlive the first one, and gives children "
-                "PIDs that may be in use; update it"
+                f"{self._guest.row.where} runs an older version, which kills the processes that outlive the first one, gives children "
+                "PIDs that may be in use, and hides the exit of its parent; update it"
             )
             if self._queued:
                 self._queued.clear()

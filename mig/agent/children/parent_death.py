@@ -68,6 +68,8 @@ class ParentDeath:
 
     def exited_parent(self) -> int | None:
         """Return the PID of the parent that the root had when this agent started, if that has exited."""
+        if self._guest.has_lost_parent:  # the deputy's parent is not the job's, even if it has the same PID
+            return None
         if self._parent.agent:
             return self._guest.facts.ppid if self._parent.is_orphan else None
         with contextlib.suppress(ProcessLookupError):  # the root has exited
@@ -106,6 +108,12 @@ class ParentDeath:
         f = self._guest.facts
         if self._parent.watches_parent:
             is_late = await self._parent.wait_until_orphaned()
+        elif self._guest.has_lost_parent:
+            self._warn(
+                f"it was resumed without its parent {f.ppid}, and gets no signal for the exit of that process (PR_SET_PDEATHSIG); "
+                "if it must not outlive its parent, kill it"
+            )
+            return
         elif f.ppid != self._first_parent and _has_exited(f.ppid):  # the job was restarted without its parent
             return
         else:

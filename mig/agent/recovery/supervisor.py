@@ -407,7 +407,7 @@ class Supervisor:
         if guarded := self._checkpoints.guarded:
             self._guard.start(guarded, has_replica=True)
         self._require_lease()
-        g.set_facts(f := state.facts)
+        g.resume_as(f := state.facts)
         self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
         g.update(uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 

@@ -49,7 +49,7 @@ class RequestBuilder:
             network=network, keeps_sockets=True, counts_packets=True, children=True, relatives=self._relatives() or None,
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
-            survivors=True, root_group=None if has_root else g.facts.pgid,
+            survivors=True, root_group=None if has_root else g.facts.pgid, lost_parent=g.has_lost_parent or None,
             limits=cgroups.state(g.pid).limits, cpu_s=g.row.cpu_s,
             mount=files.mount if self.may_stand_by and epoch == 1 and not self.is_checkpointed else None,
         ).to_map()  # fmt: skip
