@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import servant
+from tests.support.lab.helpers import migrate, servant
 
 pytestmark = pytest.mark.thorough
 
@@ -51,3 +51,16 @@ def test_a_later_reading_is_an_event(lab: Any) -> None:
         s.move("n2")
         s.do("time.sleep(1.5); os.times()")
         assert s.end() == 0 and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
+
+
+TIMED = f"import os, time\n{WORK}\nprint('worked', flush=True)\nwhile not os.path.isdir('/.cell'): time.sleep(0.01)"
+
+
+@pytest.mark.parametrize(("script", "is_wrong"), [("time job; time true", True), ("time true; job; time true", False)])
+def test_a_move_during_a_timed_command_is_a_warning(lab: Any, script: str, is_wrong: bool) -> None:
+    pid = lab.spawn("n1", ["bash", "-c", f'job() {{ python3 -Sc "$0"; }}; {script}; true', TIMED], 1000)
+    lab.wait_for(lambda: "worked" in lab.output("n1", pid), "it has worked")
+    migrate(lab, pid, "n2")
+    (event,) = lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")
+    warnings = [e["reason"] for e in lab.events("n1", kind="error", pid=pid)]
+    assert event["status"] == 0 and ["`time` reports for it are too small" in w for w in warnings] == [True] * is_wrong, warnings

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
+from mig.cell.resources.timed_commands import TimedCommands
 from mig.kernel import procfs
 from mig.kernel.tracepoints import Counter, Recorder
 from mig.messages.home import Notice
@@ -43,6 +44,7 @@ class CpuClocks:
         self._early: list[Recorder] = []
         self._counters: list[Counter] = []
         self._has_read = self._is_closed = False
+        self.timed = TimedCommands()
 
     def prepare(self, cgroup: Path, used_s: float) -> None:
         """Record the readings in ``cgroup``, for a guest that has used ``used_s`` seconds when its move begins. Blocks."""
@@ -51,6 +53,8 @@ class CpuClocks:
                 self._early.append(Recorder(f"syscalls/sys_enter_{call}", f"{condition} && {NOT_CRIU}", [], cgroup=str(cgroup)))
         except OSError as e:
             self._on_failure(e)
+        if used_s >= LEAST_S:
+            self.timed.prepare(cgroup, self._on_failure)
 
     async def watch(self, pids: Iterable[int], lost_s: float) -> None:
         """Watch the running processes ``pids``, which had together used ``lost_s`` seconds when they arrived."""
@@ -86,8 +90,11 @@ class CpuClocks:
         notices = []
         self._check_early()
         if not self._is_closed and (self._has_read or any(counter.read() for counter in self._counters)):
-            self.close()
+            self._stop_counting()
             notices.append(Notice(kind="cpu time", text=f"it has read its CPU time, which {self._what}; mosps has the total"))
+        if self._what and self.timed.take():
+            what = f"the user and system times that `time` reports for it are too small, because its CPU time {self._what}"
+            notices.append(Notice(kind="error", text=f"{what}; mosctl events has the total at its end", prints=True))
         if limits := [limit for pid, limit in list(self._limits.items()) if self._may_exceed(pid, limit)]:
             self._limits = {}
             what = f"it may have exceeded its limit of {min(limits)} s (ulimit -t), because its CPU time {self._what}"
@@ -104,7 +111,11 @@ class CpuClocks:
         return used_s >= LEAST_S and used_s + self._lost_s > limit  # an idle shell has not used the time of its children
 
     def close(self) -> None:
-        """Stop counting readings. Idempotent."""
+        """Stop watching. Idempotent."""
+        self.timed.close()
+        self._stop_counting()
+
+    def _stop_counting(self) -> None:
         self._is_closed = True
         while self._early:
             self._early.pop().close()

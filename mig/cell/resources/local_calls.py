@@ -74,6 +74,12 @@ def record_parent_queries(cgroup: Path, on_failure: OnFailure) -> Recorder | Non
     return _record(on_failure, "syscalls/sys_enter_getppid", NOT_CRIU, [], cgroup=str(cgroup), pages=32)
 
 
+def record_children_usage(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
+    """Record the calls of getrusage(2) with ``RUSAGE_CHILDREN``, which is -1."""
+    condition = f"who == {(1 << 32) - 1} || who == {(1 << 64) - 1}"  # the field is the unsigned register
+    return _record(on_failure, "syscalls/sys_enter_getrusage", condition, [], cgroup=str(cgroup), pages=32)
+
+
 def record_signals_to(cgroup: Path, pid: int, on_failure: OnFailure) -> Recorder | None:
     """Record the calls of kill(2) for the process ``pid``."""
     return _record(on_failure, "syscalls/sys_enter_kill", f"pid == {pid}", [], cgroup=str(cgroup), pages=1)

@@ -8,6 +8,7 @@ from mig.cell.children.parent_death import DeathSignals
 from mig.cell.children.parent_exit import ParentExit
 from mig.cell.children.probes import PidProbes
 from mig.cell.children.reporter import ProcessReporter
+from mig.cell.guest import Guest
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
@@ -64,6 +65,11 @@ class Tracers:
                 on_failure(e)
             self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
+
+    def on_restored(self, guest: Guest, request: KeepersRequest) -> None:
+        """Start those that need the guest's processes, while these are still frozen."""
+        self.parent_exit.prepare(guest, request)
+        self.cpu_clocks.timed.watch(guest.cell.restored)
 
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
