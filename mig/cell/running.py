@@ -46,7 +46,7 @@ class RunningKeeper(DestinationKeeper):
         super().__init__(conn, request, node)
         self._moving: Runner | None = None
         self._without_files = False
-        self._kept = threading.Event()
+        self._kept, self._has_arrived = threading.Event(), asyncio.Event()
         self._has_exited = self._is_stop_held = self._has_parent_exited = False
         self._expects_stop = False
         """Whether the next stop is not the root's own doing: home has sent it, or the root has arrived stopped."""
@@ -56,15 +56,21 @@ class RunningKeeper(DestinationKeeper):
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = self._has_reported_skew = False
         self._survivors: Survivors | None = None
-        self._direct_signals = DirectSignals()
+        self._direct_signals = DirectSignals(lambda warning: self.guest.warnings.append(warning))
         self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
     async def _receive_guest(self) -> None:
         if self.prepared.files is not None:  # now, when a node that can start no thread may still refuse the guest
             threading.Thread(target=self._watch_files, args=(self.prepared.files, asyncio.get_running_loop()), daemon=True).start()
         if self.home.id == self.node.id:
-            self._tasks.spawn(asyncio.to_thread(self._direct_signals.start))
+            self._tasks.spawn(self._record_direct_signals())
         await super()._receive_guest()
+        self._has_arrived.set()
+
+    async def _record_direct_signals(self) -> None:
+        await asyncio.to_thread(self._direct_signals.start)
+        await self._has_arrived.wait()
+        await self._direct_signals.follow_root(self.guest.pid)
 
     async def _read_agent(self) -> None:
         """Handle the home agent's messages until it is gone."""

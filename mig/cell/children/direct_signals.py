@@ -1,6 +1,7 @@
 """Delivers a signal once to a guest at home whose sender has signalled both a process and its deputy, as ``pkill NAME`` does.
 
-The tracepoint ``signal_generate`` shows which processes a sender has signalled. Without it every signal is forwarded.
+The tracepoint ``signal_generate`` shows which processes a sender has signalled. Without it every signal is forwarded. The signals for the
+root have a record of their own, which those of a busy program on this node cannot overwrite.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import time
 from collections import deque
@@ -16,7 +18,7 @@ from typing import NamedTuple
 
 from mig import timeouts
 from mig.kernel import procfs
-from mig.kernel.tracepoints import Recorder, Sample
+from mig.kernel.tracepoints import Recorder, Sample, now_ns
 
 log = logging.getLogger(__name__)
 
@@ -37,13 +39,39 @@ class _Held(NamedTuple):
     until: float
 
 
-class DirectSignals:
-    """The recent signals on this node, and the deputies' reports that wait for their senders to finish."""
+class _Record:
+    """The recent signals from kill(2) and sigqueue(3) that match ``condition``. The constructor blocks, and raises ``OSError``."""
 
-    def __init__(self) -> None:
-        self._signals: Recorder | None = None
+    def __init__(self, condition: str) -> None:
+        self._recorder = Recorder("signal/signal_generate", f"(code == 0 || code == -1) && {condition}", ["pid", "sig"])
+        self.since_ns, self.overrun_ns = now_ns(), 0
+        self.unmatched: deque[Sample] = deque(maxlen=_MAX_SIGNALS)
+
+    def update(self, oldest_ns: int) -> None:
+        new, is_overrun = self._recorder.take(since_ns=max(oldest_ns, self.since_ns))
+        self.unmatched += new
+        if is_overrun or len(new) > _MAX_SIGNALS:
+            self.overrun_ns = now_ns()
+
+    def remove(self, sender: int, values: tuple[int, ...], first_ns: int, end_ns: float = math.inf) -> bool:
+        """Remove one signal with this receiver and number from that time, and return whether there was one."""
+        if found := next((s for s in self.unmatched if first_ns <= s.time_ns < end_ns and (s.pid, s.values) == (sender, values)), None):
+            self.unmatched.remove(found)
+        return found is not None
+
+    def close(self) -> None:
+        self._recorder.close()
+
+
+class DirectSignals:
+    """The recent signals on this node, and the deputies' reports that wait for their senders to finish. ``warn`` tells the user."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._signals: _Record | None = None
+        self._of_root: dict[int, _Record] = {}  # by its PID as tracepoints show it
         self._waits: Recorder | None = None
-        self._unmatched: deque[Sample] = deque(maxlen=_MAX_SIGNALS)
+        self._has_warned = False
         self._held: deque[_Held] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -51,9 +79,22 @@ class DirectSignals:
         """Begin to record. Blocking, so it may be called in a thread; all other methods belong to the main thread."""
         try:
             self._waits = Recorder("sched/sched_process_wait", "pid >= 0", ["pid"], thread=os.getpid())
-            self._signals = Recorder("signal/signal_generate", "code == 0 || code == -1", ["pid", "sig"])  # SI_USER, SI_QUEUE
+            self._signals = _Record("pid > 0")
         except OSError as e:
             log.warning("a signal to both the guest and its deputy will arrive twice: %s", e)
+
+    async def follow_root(self, here: int) -> None:
+        """Record the signals for the process with this local PID separately. Call it after :meth:`start`."""
+        if self._signals is None:
+            return
+        (pid,) = self._probe(here).values
+        try:
+            record = await asyncio.to_thread(_Record, f"pid == {pid}")
+            record.since_ns, self._of_root[pid] = now_ns(), record  # earlier signals may have been matched in the other record
+        except OSError as e:
+            log.warning("the signals for its first process have no record of their own: %s", e)
+        if self._signals is None:  # it was closed meanwhile
+            self.close()
 
     def forward(self, find: Callable[[], int | None], sig: int, sender: int, deliver: Callable[[], None]) -> None:
         """Call ``deliver`` unless ``sender`` has also signalled the process whose local PID ``find`` returns. The order is kept."""
@@ -82,14 +123,22 @@ class DirectSignals:
             return False
         probe = self._probe(held.here)
         oldest = probe.time_ns - _MAX_AGE_NS
-        new, is_overrun = self._signals.take(since_ns=oldest)
-        self._unmatched += new
-        wanted = held.sender, (*probe.values, held.sig)
-        if found := next((s for s in self._unmatched if s.time_ns >= oldest and (s.pid, s.values) == wanted), None):
-            self._unmatched.remove(found)
-        elif is_overrun:  # no warning for the user: the signals of any busy program on this node would cause it
-            log.info("signal %d is delivered, although too many others have been sent to tell whether it is a duplicate", held.sig)
-        return found is not None
+        wanted, own = (*probe.values, held.sig), self._of_root.get(probe.values[0])
+        for record in filter(None, (self._signals, own)):
+            record.update(oldest)
+        if self._signals.remove(held.sender, wanted, oldest, math.inf if own is None else own.since_ns):
+            return True
+        if own is not None and own.remove(held.sender, wanted, oldest):
+            return True
+        # An overrun is common on a busy node. It has hidden nothing if the signal for the deputy, sent at the same time, is on record.
+        is_on_record = any(s.time_ns >= oldest and (s.pid, s.values[1]) == (held.sender, held.sig) for s in self._signals.unmatched)
+        if (own or self._signals).overrun_ns > max(oldest, 0) and not (is_on_record or self._has_warned):
+            self._has_warned = True
+            self._warn(
+                f"signal {held.sig} from process {held.sender} may have reached it twice, because too many others were sent at home "
+                "to tell whether that one also went to the real process, as with pkill; signal only the PID that mosps shows"
+            )
+        return False
 
     def _probe(self, pid: int) -> Sample:
         """Return the present time and a process's PID as tracepoints show them, which is outside of all namespaces.
@@ -103,10 +152,10 @@ class DirectSignals:
 
     def close(self) -> None:
         """Stop recording; idempotent."""
-        for recorder in (self._signals, self._waits):
+        for recorder in (self._signals, self._waits, *self._of_root.values()):
             if recorder is not None:
                 recorder.close()
-        self._signals = self._waits = None
+        self._signals, self._waits, self._of_root = None, None, {}
 
 
 def _runnable_ticks(pid: int) -> int | None:

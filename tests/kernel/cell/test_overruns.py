@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from mig.agent.children.signal_gap import SignalGap
+from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.children.parent_death import DeathSignals
 from mig.cell.children.probes import PidProbes
 from mig.kernel import hierarchies
@@ -82,3 +83,26 @@ def test_a_signal_in_the_gap_before_a_flood(group: Path, is_for_child: bool) -> 
         run_in(group, f"libc.kill({child.pid}, 28); os.setpgid(0, 0); [libc.kill({flood}, 23) for _ in range(2000)]")
         (warning,) = gap.warnings(lambda _: math.inf, is_at_home=False)
     assert warning.startswith("a signal may have missed" if is_for_child else "SIGWINCH may have missed")
+
+
+@pytest.mark.parametrize(("is_root", "is_direct"), [(True, True), (True, False), (False, True)])
+def test_a_signal_to_a_process_and_its_deputy_before_a_flood(group: Path, is_root: bool, is_direct: bool) -> None:
+    delivered: list[bool] = []
+    warnings: list[str] = []
+
+    async def send(signals: DirectSignals, real: int, deputy: int) -> None:
+        signals.start()
+        if is_root:
+            await signals.follow_root(real)
+        kills = f"[libc.kill(pid, 28) for pid in {[real] * is_direct + [deputy]}]"
+        sender = run_in(group, f"{kills}; [libc.kill(os.getpid(), 23) for _ in range(600)]")
+        signals.forward(lambda: real, 28, sender, lambda: delivered.append(True))
+        signals.flush()
+
+    with contextlib.ExitStack() as stack:
+        real, deputy = (stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE)).pid for _ in range(2))
+        asyncio.run(send(stack.enter_context(contextlib.closing(DirectSignals(warnings.append))), real, deputy))
+    if is_root:
+        assert (len(delivered), warnings) == (0 if is_direct else 1, [])
+    else:
+        assert delivered and "may have reached it twice" in warnings[0]
