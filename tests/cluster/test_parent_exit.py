@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import signal
+import sys
 from typing import Any
 
 import pytest
 
 from tests.support.lab.helpers import migrate, servant, where
 from tests.support.lab.split import child, parent
+from tests.support.lab.stalls import row, stalled
 
 pytestmark = pytest.mark.thorough
 
@@ -177,3 +179,28 @@ def test_a_stale_answer_at_the_start_of_another_program_is_reported(lab: Any) ->
 
 def test_the_start_of_a_shell_is_not(lab: Any) -> None:
     assert answer(lab, *orphan(lab, int(signal.SIGUSR2), "os.execlp('bash', 'bash', '-c', 'sh -c true; echo ran')")) == ("ran\n", [])
+
+
+FILL = """
+import contextlib, socket, sys
+from mig import wire
+from mig.kernel import libc, procfs
+parent = procfs.stat(int(sys.argv[1])).ppid
+with socket.socket(fileno=libc.pidfd_getfd(parent, int(procfs.cmdline(parent)[2]))) as control, contextlib.suppress(BlockingIOError):
+    while True: control.send(wire.dumps({"op": "continued"}), socket.MSG_DONTWAIT)
+print(parent)
+"""
+
+
+def test_a_guest_is_lost_if_its_parent_is_killed_before_it_has_reported_the_exit(lab: Any) -> None:
+    """A full socket holds the placeholder between reaping the guest and reporting that."""
+    _, pid, _ = start(lab, "mosrun -q -N n2", "True")
+    lab.wait_for(lambda: where(lab, pid) == "n2", "it is listed")
+    guest = lab.wait_for(lambda: (found := row(lab, "n2", pid))["state"] == "running" and found, "it runs")
+    with stalled(lab, "n2", guest["helper"]):
+        placeholder = int(lab.run("n2", [sys.executable, "-c", FILL, str(guest["host_pid"])], check=True).stdout)
+        lab.signal("n2", guest["host_pid"], signal.SIGKILL)
+        lab.wait_for(lambda: not lab.path("n2", f"/proc/{guest['host_pid']}").exists(), "it is reaped")
+        lab.signal("n2", placeholder, signal.SIGKILL)
+        lab.wait_for(lambda: not lab.alive("n2", placeholder), "the report is lost")
+    lab.wait_for(lambda: lab.events("n1", kind="lost", pid=pid), "its loss is reported")

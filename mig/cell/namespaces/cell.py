@@ -89,7 +89,9 @@ class Cell:
         self._pidfd = -1
         self._worker = 0
         self._peer_pidfds: list[int] = []
-        """Pidfds of the processes that must reply until CRIU exits. Their sockets are shared, so EOF does not reveal their death."""
+        """Pidfds of the processes that must reply until CRIU exits, the guest's parent first. Their sockets are shared, so EOF does not
+        reveal their death.
+        """
         self._step = "restore"
         self._replies: asyncio.Queue[Message | None] = asyncio.Queue()  # None: it has ended
         self._tty_replies: asyncio.Queue[Message | None] = asyncio.Queue()
@@ -182,7 +184,8 @@ class Cell:
         self._tty_sock.setblocking(False)
         stat = procfs.stat(worker)
         parent = worker if self.spec.starts else stat.ppid
-        self._peer_pidfds = [os.pidfd_open(pid) for pid in {parent, stat.sid if self.spec.led_terminal is not None else parent}]
+        peers = dict.fromkeys([parent, stat.sid if self.spec.led_terminal is not None else parent])
+        self._peer_pidfds = [os.pidfd_open(pid) for pid in peers]
 
     def processes(self) -> list[int]:
         """Return the host PIDs of all processes in the cell."""
@@ -284,7 +287,9 @@ class Cell:
         Raises :class:`CellError` if CRIU fails in its last steps or its parent dies. Whether the guest has run is then unknown.
         """
         restored = await self._reply(c.Restored)
-        self._stop_watching()
+        self._stop_watching(keep=1 if self.spec.users_parent else 0)
+        for pidfd in self._peer_pidfds:
+            asyncio.get_running_loop().add_reader(pidfd, self._on_parent_exit)
         return restored.pid
 
     def thaw_criu(self) -> None:
@@ -404,8 +409,16 @@ class Cell:
             self._replies.put_nowait(None)
             self._tty_replies.put_nowait(None)
 
-    def _stop_watching(self) -> None:
-        while self._peer_pidfds:
+    def _on_parent_exit(self) -> None:
+        """End the events if the parent may have been killed between reaping the guest and reporting that. Otherwise init takes over."""
+        self._stop_watching()
+        try:
+            self.signal(0)
+        except ProcessLookupError:  # init may have reaped it, and be about to report
+            asyncio.get_running_loop().call_later(timeouts.LOCAL(), self._events.put_nowait, None)
+
+    def _stop_watching(self, keep: int = 0) -> None:
+        while len(self._peer_pidfds) > keep:
             if self._listening:
                 asyncio.get_running_loop().remove_reader(self._peer_pidfds[-1])
             os.close(self._peer_pidfds.pop())
