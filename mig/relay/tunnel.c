@@ -302,31 +302,44 @@ static void icmp_error(struct conn *c, const unsigned char *packet, const struct
 	sendto(c->raw[h->v6], p, head + size, MSG_DONTWAIT, (struct sockaddr *)&to, sizeof to);
 }
 
-/* Return whether the data ends in what may be ciphertext: many different bytes, which are not all ASCII. */
-static int is_encrypted(const unsigned char *p, size_t n)
+/* Return whether a datagram begins as those of QUIC's first flight (version 1, 2 or a draft), DTLS or STUN do. */
+static int is_handshake(const unsigned char *p, size_t n)
 {
-	unsigned char seen[256] = {0}, bits = 0;
-	size_t different = 0;
-	for (size_t i = n > 32 ? n - 32 : 0; i < n; i++)
-		different += !seen[p[i]]++, bits |= p[i];
-	return different >= 13 && bits & 0x80;
+	if (n >= 1200 && p[0] & 0x80)
+		return !memcmp(p + 1, "\0\0\0\1", 4) || !memcmp(p + 1, "\x6b\x33\x43\xcf", 4) || !memcmp(p + 1, "\xff\0\0", 3);
+	if (n >= 13 && p[0] >= 20 && p[0] <= 25 && p[1] == 0xfe && (p[2] == 0xff || p[2] == 0xfd))
+		return !p[3] && (size_t)(p[11] << 8 | p[12]) <= n - 13;
+	return n >= 20 && !memcmp(p + 4, "\x21\x12\xa4\x42", 4);
+}
+
+/* Return whether a UDP packet is a handshake to port 443 or 853, or follows one from its port to the same server. Only that tells the
+ * later packets from other ciphertext, so this must see all packets. */
+static int is_in_session(const unsigned char *packet, const struct heads *h)
+{
+	static uint16_t servers[1 << 16]; /* by source port: the checksum of the destination, which is never 0 */
+	const unsigned char *udp = packet + h->l4;
+	int port = udp[2] << 8 | udp[3];
+	if (port != 443 && port != 853)
+		return 0;
+	uint16_t server = sum(packet + (h->v6 ? 24 : 16), h->v6 ? 16 : 4, port), *known = &servers[udp[0] << 8 | udp[1]];
+	if (is_handshake(udp + 8, h->size - h->l4 - 8))
+		*known = server;
+	return *known == server;
 }
 
 /* Return whether a datagram's sender waits for an answer, as far as its port and its payload tell. Such a client notices a loss, and it
  * tries servers that may be unreachable. */
-static int is_query(uint16_t port, const unsigned char *p, size_t n)
+static int is_query(uint16_t port, const unsigned char *packet, const struct heads *h)
 {
-	if (n < 12)
-		return 0;
+	const unsigned char *p = packet + h->l4 + 8;
+	size_t n = h->size - h->l4 - 8;
 	switch (port) {
 	case 53: case 5353: case 5355: /* DNS: a question or an answer, and fewer than 256 records of each kind */
-		return !(p[4] | p[6] | p[8] | p[10]) && (p[5] | p[7]);
+		return n >= 12 && !(p[4] | p[6] | p[8] | p[10]) && (p[5] | p[7]);
 	case 123: /* NTP up to version 4, from a peer, a client or ntpq */
-		return p[0] >> 3 & 7 && (p[0] >> 3 & 7) <= 4 && ((p[0] & 7) == 6 || ((p[0] & 5) == 1 && n >= 48));
-	case 443: case 853: /* QUIC, whose first packets may be padded with zeros, and the handshakes of DTLS and STUN */
-		return is_encrypted(p, n) || (p[0] & 0x80 && n >= 1200) || (p[0] >= 20 && p[0] <= 25 && p[1] == 0xfe) || !memcmp(p + 4, "\x21\x12\xa4\x42", 4);
+		return n >= 12 && p[0] >> 3 & 7 && (p[0] >> 3 & 7) <= 4 && ((p[0] & 7) == 6 || ((p[0] & 5) == 1 && n >= 48));
 	}
-	return 0;
+	return is_in_session(packet, h);
 }
 
 /* Handle a packet that home's kernel did not send. TCP retransmits, but the guest takes a datagram for sent. So a refusal becomes an ICMP
@@ -343,7 +356,7 @@ static void not_sent(struct conn *c, const struct iovec parts[2], int error)
 	if (has_ports && !is_full && error != EMSGSIZE)
 		icmp_error(c, head, &h, 0);
 	const unsigned char *packet = (unsigned char *)parts[1].iov_base - size; /* only TCP has its head elsewhere */
-	if (c->has_reported[is_full] || (has_ports && is_query(port, packet + h.l4 + 8, h.size - h.l4 - 8)))
+	if (c->has_reported[is_full] || (has_ports && is_query(port, packet, &h)))
 		return;
 	struct iovec v[] = {{&error, sizeof error}, {&port, sizeof port}, {(void *)(head + (h.v6 ? 24 : 16)), h.v6 ? 16 : 4}};
 	c->has_reported[is_full] = sendmsg(control, &(struct msghdr){.msg_iov = v, .msg_iovlen = 3}, MSG_DONTWAIT | MSG_NOSIGNAL) > 0;
@@ -462,6 +475,8 @@ static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 		check[0] = check[1] = 0;
 		put_checksum(check, sum(p + h->l4, h->size - h->l4, pseudo(p, h, h->size - h->l4)), h->protocol == IPPROTO_UDP);
 	}
+	if (h->l4 && h->protocol == IPPROTO_UDP)
+		is_in_session(p, h); /* notes a handshake */
 	if (!h->l4)
 		flush(c); /* the firewall judges a datagram at its last fragment, which would pass if it were tried again */
 	size_t head = h->size < 60 ? h->size : 60;

@@ -71,6 +71,13 @@ def test_the_port_of_a_query_does_not_hide_other_datagrams(lab: Any, guest: Serv
     assert f"home could not send its datagrams to ::1 port {port}" in only_warning(lab, guest)
 
 
+def test_ciphertext_without_a_handshake_is_not_taken_for_quic(lab: Any, guest: Servant) -> None:
+    lab.run("n1", ["nft", FIREWALL], check=True)
+    guest.move("n2")
+    guest.do("import hashlib; s = udp('::1'); s.sendto(b'\\xc0' + hashlib.shake_128().digest(1300), ('::1', 443))")
+    assert "home could not send its datagrams to ::1 port 443" in only_warning(lab, guest)
+
+
 @pytest.mark.parametrize("limit", ["10k", "100m"], ids=["interface", "socket"])
 def test_datagrams_beyond_homes_buffers_are_reported(lab: Any, guest: Servant, limit: str) -> None:
     lab.run("n1", SLOW_LINK.format(limit=limit), check=True)
