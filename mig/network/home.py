@@ -635,6 +635,8 @@ class HomeNetwork:
         if bound == "::" and ":" not in question.local[0]:  # how a keeper of version 0.1 names a socket for both families
             bound = "0.0.0.0"
         there = bool(bound) and self._epoch > 0
+        if there and question.protocol == "udp":  # not before: at a shared port, other senders may be those of another program
+            self._kept.disconnect(question.local[1])
         there = there and (self._kept.gets(question) or self._kept.take(question.protocol, (bound, question.local[1]), listens=True))
         if there:
             self._sync()

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Collection, Container
 from typing import NamedTuple
 
+from mig.kernel import libc
 from mig.network import sockets
 from mig.network.queue import Packet
 from mig.network.rules import of_port
@@ -90,6 +91,22 @@ class ReservedPorts:
             s.close()
             return
         self._all[place] = s
+
+    def disconnect(self, port: int) -> None:
+        """Make the placeholders at this UDP port match datagrams from all senders. An adopted one still has the guest's peer of then."""
+        for place, s in list(self._all.items()):
+            if place.protocol != "udp" or place.address[1] != port or sockets.last_peer(s) is None:
+                continue
+            name = self._all.pop(place).getsockname()
+            try:
+                libc.disconnect(s.fileno())
+                if not s.getsockname()[1]:  # the kernel releases a port that it has chosen
+                    s.bind(name)
+            except OSError as e:
+                log.warning("UDP port %d is no longer reserved for the guest: %s", port, e)
+                s.close()
+            else:
+                self._keep(place._replace(address=sockets.plain_address(s.getsockname())), s)
 
     def take(self, protocol: str, local: Local, *, listens: bool) -> bool:
         """Reserve a port that the guest has opened on its host; return whether it was free at home."""

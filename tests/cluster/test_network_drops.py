@@ -92,3 +92,18 @@ def test_a_pending_error_moves_with_its_socket(guest: Servant) -> None:
     for to in ("n2", "n3", "home"):
         guest.move(to)
     assert guest.ask("[s.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) for s in both * 2]") == [errno.ECONNREFUSED] * 2 + [0] * 2
+
+
+@pytest.mark.parametrize("port", [7802, 0], ids=["chosen", "ephemeral"])
+def test_a_socket_that_left_home_connected_hears_its_next_peer(lab: Any, guest: Servant, port: int) -> None:
+    guest.do(f"s = udp(''); s.bind(('', {port})); s.connect(('127.0.0.1', 7803))")
+    guest.move("n2")
+    guest.do("s.connect(('127.0.0.1', 7804))")
+    with servant(lab) as peer:
+        peer.do(UDP + "s = udp(''); s.bind(('', 7804))")
+        peer.do(f"s.sendto(b'hello', {guest.ask('s.getsockname()')})")
+        guest.do("s.settimeout(20)")
+        assert guest.ask("s.recv(9)") == b"hello"
+        guest.do("s.send(b'reply')")
+        assert peer.ask("s.recv(9)") == b"reply"
+    guest.move("home")
