@@ -88,7 +88,7 @@ class DestinationKeeper(KeeperBase):
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
-        self.buffers = ReceiveBuffers(lambda: self.guest.pids(), self._warn_of_network)
+        self.buffers = ReceiveBuffers(lambda: self.guest.pids(), lambda text: self.network.warn(text), lambda: self.prepared.cell.init_pid)
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
@@ -267,7 +267,7 @@ class DestinationKeeper(KeeperBase):
         if rests := [socket_state.Rest.from_map(r) for r in head.sockets]:
             socket_state.apply(rests, pids := {n: p for p, n in self._guest.numbers().items()})
             for r in rests:
-                if r.backlog is not None and r.pid in pids:
+                if (r.backlog is not None or r.unread) and r.pid in pids:
                     self.buffers.add(pids[r.pid], r.fd, r.backlog)
             self.buffers.before_release(None)  # at home, datagrams to an ephemeral port reach the copy from now on
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
@@ -365,9 +365,6 @@ class DestinationKeeper(KeeperBase):
         self.settings = Settings.from_wire(start.settings)
         await self.prepared.cell.launch(start, self.withheld.without(self.facts.groups or ()))
         return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
-
-    def _warn_of_network(self, text: str) -> None:
-        self._tasks.spawn(self.tell_agent(home.Notice(kind="network", text=text, prints=True)))
 
     def _must_hurry(self) -> bool:
         """Return whether a move, checkpoint, freeze or stop waits for the guest."""

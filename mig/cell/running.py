@@ -161,6 +161,7 @@ class RunningKeeper(DestinationKeeper):
             await self.relatives.flush()
             if self.network.bindings is not None:
                 self.network.bindings.look()  # for its warnings
+            self.buffers.shrink()  # likewise
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
             await self.proxies.finish()

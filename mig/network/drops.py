@@ -70,5 +70,21 @@ def in_cell(pid: int) -> bool:
 
 def sent_in_cell(pid: int) -> int:
     """Return how many datagrams were sent in the cell of process ``pid``. Raises ``OSError``."""
-    counters = b"".join(path.read_bytes() for path in Path(f"/proc/{pid}/net").glob("snmp*"))
-    return sum(map(int, re.findall(rb"(?m)^(?:Udp:(?: \d+){3}|Udp6OutDatagrams)\s+(\d+)", counters)))
+    return _count(pid, b"OutDatagrams")
+
+
+def overflows(pid: int) -> int:
+    """Return how many datagrams found no room in their sockets in the network namespace of process ``pid``; 0 if that is gone."""
+    try:
+        return _count(pid, b"RcvbufErrors", b"MemErrors")
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+
+
+def _count(pid: int, *names: bytes) -> int:
+    """Return the sum of these UDP counters for both address families."""
+    paths = [Path(f"/proc/{pid}/net/{name}") for name in ("snmp", "snmp6")]
+    text = b"".join(path.read_bytes() for path in paths if path.exists())
+    table = [line.split() for line in re.findall(rb"(?m)^Udp: (.*)", text)]  # a line of names, and one of values
+    counters = [*zip(*table, strict=True), *re.findall(rb"(?m)^Udp6(\w+)\s+(\d+)", text)]
+    return sum(int(value) for name, value in counters if name in names)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from mig import losses
 from mig.kernel import libc, procfs
+from mig.network import drops
 from mig.network.datagrams import BUF_LOCK, RCVBUFFORCE
 from mig.network.sockets import Inet, Memory
 from mig.tasks import POLL_S, beat
@@ -42,6 +43,9 @@ class _Buffer:
     backlog: int
     unread: int = 0
     """The bytes that were in it when ``backlog`` was last set."""
+    is_full: bool = False
+    """Whether it was overflowing before the move. It then gets no room, and its drops matter only if the program reads it."""
+    was_read: bool = False
 
     def resize(self, s: socket.socket, extra: int) -> None:
         if (limit := max(self.size, min(self.size + extra, _LARGEST)) & ~1) != self.limit:
@@ -53,11 +57,14 @@ class _Buffer:
 class ReceiveBuffers:
     """The UDP sockets of the processes that ``pids`` returns, around their moves. ``warn`` is told once if one drops datagrams then.
 
-    No descriptor is kept, so a socket that the program closes is gone.
+    No descriptor is kept, so a socket that the program closes is gone, and only the counters of its network namespace tell of its
+    drops. ``witness`` returns a process there that outlives the program.
     """
 
-    def __init__(self, pids: Callable[[], list[int]], warn: Callable[[str], None]) -> None:
-        self._pids, self._warn = pids, warn
+    def __init__(self, pids: Callable[[], list[int]], warn: Callable[[str], None], witness: Callable[[], int] = os.getpid) -> None:
+        self._pids, self._warn, self._witness = pids, warn, witness
+        self._overflows = 0
+        """The namespace's count of datagrams that found no room, before the move."""
         self._buffers: dict[int, _Buffer] = {}
         """By inode."""
         self._arrived_at = 0.0
@@ -68,31 +75,34 @@ class ReceiveBuffers:
     def __bool__(self) -> bool:
         return bool(self._buffers)
 
-    def add(self, pid: int, fd: int, backlog: int = 0) -> None:
-        """Track the socket that ``pid`` has open as ``fd``, with the ``backlog`` that it has brought."""
+    def add(self, pid: int, fd: int, backlog: int | None = 0) -> None:
+        """Track the socket that ``pid`` has open as ``fd``, with the ``backlog`` that it has brought; None if it was overflowing."""
+        if not self._buffers:
+            self._overflows = drops.overflows(self._witness())
         with contextlib.suppress(OSError), socket.socket(fileno=libc.pidfd_getfd(pid, fd)) as s:  # else it was closed
             if s.type == socket.SOCK_DGRAM and s.family in (socket.AF_INET, socket.AF_INET6):
                 size, locked = (s.getsockopt(socket.SOL_SOCKET, option) for option in (socket.SO_RCVBUF, BUF_LOCK))
                 memory = Memory.of(s)
-                self._buffers.setdefault(_inode(s), _Buffer(pid, fd, size, locked, size, memory.drops, backlog, memory.unread))
+                b = _Buffer(pid, fd, size, locked, size, memory.drops, backlog or 0, memory.unread, is_full=backlog is None)
+                self._buffers.setdefault(_inode(s), b)
                 self._added.set()
 
     def before_freeze(self, its: Iterable[Inet]) -> None:
         """Make room for what arrives between the freeze and the moment from which home queues the guest's packets.
 
-        A socket that overflows anyway is left alone: its program does not keep up, or never reads it.
+        A socket that overflows anyway gets none: its program does not keep up, or never reads it.
         """
         self.shrink()
+        if self._buffers:
+            self._overflows = drops.overflows(self._witness())
         for one in its:
             if one.protocol == "udp" and one.local[1]:
                 self.add(one.pid, one.fd)
         for s, b, memory in self._each():
-            if memory.drops and memory.unread > b.limit - b.limit // 8:
-                self._forget(s, b)
-            else:
-                self._note_backlog(b, memory)
-                b.drops = memory.drops
-                b.resize(s, 2 * b.backlog + _ROOM)
+            b.is_full = bool(memory.drops) and memory.unread > b.limit - b.limit // 8
+            b.drops, b.was_read = memory.drops, False
+            self._note_backlog(b, memory)
+            b.resize(s, 0 if b.is_full else 2 * b.backlog + _ROOM)
         self._arrived_at = math.inf
 
     def before_dump(self, its: dict[int, Inet]) -> None:
@@ -101,17 +111,17 @@ class ReceiveBuffers:
             self._note_backlog(b, memory)
             b.resize(s, 0)
             if one := its.get(_inode(s)):
-                one.backlog = b.backlog
+                one.backlog = None if b.is_full else b.backlog
 
     def before_release(self, waiting: int | None) -> None:
         """Make room for the ``waiting`` bytes that home is about to release (None: unknown), in the buffers that they could fill."""
         coming = _ROOM if waiting is None else _GROWTH * waiting
-        has_grown = False
+        is_at_risk = bool(waiting)
         for s, b, memory in self._each():
-            is_tight = memory.unread + coming > b.size // 2
+            is_tight = not b.is_full and memory.unread + coming > b.size // 2
             b.resize(s, 2 * b.backlog + coming + _ROOM if is_tight else 0)
-            has_grown |= is_tight
-        self._arrived_at = time.monotonic() + has_grown * (_ARRIVAL_S + (waiting or 0) / _BYTES_PER_S)
+            is_at_risk |= is_tight
+        self._arrived_at = time.monotonic() + is_at_risk * (_ARRIVAL_S + (waiting or 0) / _BYTES_PER_S)
 
     def shrink(self, *, has_arrived: bool = False) -> None:
         """Report drops, and take back the room that is no longer needed. ``has_arrived``: all that home had queued is in the sockets."""
@@ -144,13 +154,13 @@ class ReceiveBuffers:
             await asyncio.sleep(POLL_S / 10)
             self.shrink()
         for s, b, memory in self._each():
-            if memory.unread > b.size:
+            if memory.unread > b.size and not b.is_full:
                 self._report(f"the datagrams that waited for its move have filled its socket at UDP port {s.getsockname()[1]}")
             self._forget(s, b)
 
     def _note_backlog(self, b: _Buffer, memory: Memory) -> None:
         grown = max(0, memory.unread - b.unread) if self._arrived_at else 0
-        b.backlog, b.unread = min(b.backlog + grown, memory.unread), memory.unread
+        b.backlog, b.unread = 0 if b.is_full else min(b.backlog + grown, memory.unread), memory.unread
 
     def _forget(self, s: socket.socket, b: _Buffer) -> None:
         b.resize(s, 0)
@@ -166,14 +176,23 @@ class ReceiveBuffers:
         for inode, b in list(self._buffers.items()):
             if (s := _open(b.pid, b.fd, inode) or self._find(b, inode)) is None:
                 del self._buffers[inode]
+                if self._arrived_at and not b.is_full and self._has_overflowed():
+                    self._report("a UDP socket that it has closed since may not have had room for all datagrams that came during its move")
                 continue
             with s:
                 memory = Memory.of(s)
-                if self._arrived_at and memory.drops != b.drops and not memory.attached:  # a filter's drops are counted too
+                if b.is_full:  # while it is frozen, the dump takes its datagrams
+                    b.was_read |= 0 < self._arrived_at < math.inf and memory.unread < b.unread
+                    b.unread = memory.unread
+                has_dropped = self._arrived_at and memory.drops != b.drops and (b.was_read or not b.is_full)
+                if has_dropped and (not memory.attached or self._has_overflowed()):  # a socket counts its filter's drops too
                     self._report(f"its socket at UDP port {s.getsockname()[1]} had no room for all datagrams that came during its move")
                 if (limit := s.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)) != b.limit:  # the program has set it
                     b.size, b.limit, b.locked = limit, limit, s.getsockopt(socket.SOL_SOCKET, BUF_LOCK)
                 yield s, b, memory
+
+    def _has_overflowed(self) -> bool:
+        return drops.overflows(self._witness()) > self._overflows
 
     def _find(self, b: _Buffer, inode: int) -> socket.socket | None:
         for pid, targets in procfs.targets(self._pids()).items():

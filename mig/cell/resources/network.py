@@ -52,6 +52,7 @@ class CellNetwork:
         self.stall_reason = ""
         """What :meth:`drain` is waiting for."""
         self._is_impatient = self._has_dropped = False
+        self._warnings: list[str] = []
         if self.is_homes:  # packets on the host's own network would bypass the output barrier
             links.start_write_behind()
 
@@ -152,12 +153,17 @@ class CellNetwork:
         except OSError as e:
             losses.report(f"a large datagram could not be delivered to it ({e.strerror or e}), and it runs on without that datagram")
 
+    def warn(self, text: str) -> None:
+        """Keep a warning for :meth:`take_warnings`."""
+        self._warnings.append(text)
+
     def take_warnings(self) -> list[str]:
-        """Return the warning that the cell has dropped datagrams of the guest, the first time that it has."""
-        if self._has_dropped or not self.used:
-            return []
-        self._has_dropped = drops.in_cell(self._pid)
-        return [drops.IN_CELL] * self._has_dropped
+        """Return and forget the warnings, with one that the cell has dropped datagrams of the guest, the first time that it has."""
+        if not self._has_dropped and self.used and drops.in_cell(self._pid):
+            self._has_dropped = True
+            self.warn(drops.IN_CELL)
+        found, self._warnings = self._warnings, []
+        return found
 
     def deafen(self, on: bool, *, udp: bool = True) -> None:
         """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.CellRules.deafen`."""
