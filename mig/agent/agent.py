@@ -330,7 +330,7 @@ class Agent:
 
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
-        k.delivers_origins, k.rescans = bool(m.origins), bool(m.rescans)
+        k.delivers_origins, k.rescans, k.keeps_datagrams = bool(m.origins), bool(m.rescans), bool(m.keeps_datagrams)
         self.moves.on_arrival(k.epoch, m.proxied)
         self.children.on_running(k.epoch)
         if not m.orders_output:

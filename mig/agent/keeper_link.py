@@ -35,6 +35,8 @@ class KeeperLink:
         """See :attr:`mig.messages.home.Running.origins`."""
         self.rescans = False
         """See :attr:`mig.messages.home.Running.rescans`."""
+        self.keeps_datagrams = False
+        """See :attr:`mig.messages.home.Running.keeps_datagrams`."""
         self.clock_offset = 0
         """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
 

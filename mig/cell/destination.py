@@ -67,7 +67,7 @@ from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
 from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
-from mig.network import plain, socket_state, sockets
+from mig.network import drops, plain, socket_state, sockets
 from mig.network.internal import Internal
 from mig.network.receive_buffers import ReceiveBuffers
 from mig.sandbox.view import View
@@ -271,6 +271,8 @@ class DestinationKeeper(KeeperBase):
                     self.buffers.add(pids[r.pid], r.fd, r.backlog)
             self.buffers.before_release(None)  # at home, datagrams to an ephemeral port reach the copy from now on
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
+        if not head.keeps_datagrams and start is None and self.facts.connected and sockets.has_udp(self.guest.pids()):
+            self.network.warn(drops.OLDER_NODE)
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
         await self._send(ready)

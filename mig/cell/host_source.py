@@ -193,6 +193,14 @@ class HostSource(SourceBase):
         """Return the keys of the placeholders on a host, and of the real semaphores at home."""
         return self.keeper.semaphores.keys()
 
+    def older_node(self) -> str:
+        """As :meth:`SourceBase.older_node`. An older home does not tell when the tunnel is empty."""
+        return super().older_node() or ("" if self._counts_packets else self.keeper.home.name)
+
+    def has_choice(self) -> bool:
+        """Return False if the guest goes home or to its disk, or if this node goes down."""
+        return self.wanted[0] != LEAVING and self.dest.node.id != self.keeper.home.id
+
     def guest_cpu_s(self) -> float:
         """Return the guest's CPU seconds on all nodes."""
         return self.guest.cpu_s()
@@ -329,6 +337,8 @@ class HostSource(SourceBase):
             await self.keeper.tell_agent(home.Notice(kind="network", text=drops.IN_TUNNEL, prints=True))
         if has_udp:
             network.deafen(True)
+        if self.older_node() and any(s.protocol == "udp" and s.local[1] for s in self.inet.values()):
+            network.warn(drops.OLDER_NODE)
 
     async def _unhold(self) -> None:
         """Have home resume the guest's input, once its sockets have room for the datagrams that wait there."""
@@ -344,6 +354,8 @@ class HostSource(SourceBase):
         """Tell home which closed connections are still sending, so that they can finish from this node after the guest has left."""
         if self.keeper.network.used and (last := await asyncio.to_thread(inet.unacknowledged, self.pid)):
             self.finishes = True
+            if not self._counts_packets and any(last.values()):
+                self.keeper.network.warn(f"data of connections that it has closed is lost if it exits soon: {self._older_home()}")
             told = [(c.protocol, c.local, c.remote) for c in last]
             await self.keeper.ask_agent(home.LetFinish(connections=told, unsent=sum(last.values())), home.NetworkHeld)
 
@@ -356,7 +368,13 @@ class HostSource(SourceBase):
         why = super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
         if not why and self.store and (found := internal.external(self.inet.values())):
             return f"it has had {min(found)}"
+        may_wait = not self._counts_packets and self.wanted[0] != LEAVING and self.keeper.network.used
+        if not why and may_wait and (closed := inet.undelivered(self.pid)):
+            return f"it has had a closed connection to {closed[0].remote[0]} whose data has not all arrived, and {self._older_home()}"
         return why
+
+    def _older_home(self) -> str:
+        return f"its home {self.keeper.home.name} runs an older version, which would not wait for that data"
 
     async def storage_obstacles(self, now: ProcessFacts) -> list[str]:
         """Return the reasons why the guest's network sockets or semaphores prevent storing it on disk."""

@@ -90,7 +90,7 @@ class RunningKeeper(DestinationKeeper):
         await self._ping()
         runs = home.Running(
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
-            no_network=self._no_network or None, orders_output=True, rescans=True,
+            no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True,
         )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:

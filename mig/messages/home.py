@@ -92,6 +92,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper delivers a signal's ``origin``."""
     rescans: bool | None = None
     """Whether the keeper understands ``rescan``."""
+    keeps_datagrams: bool | None = None
+    """Whether the keeper loses no datagrams in a move, or warns if it does."""
 
 
 @record(frozen=True, kw_only=True)

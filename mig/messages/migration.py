@@ -317,6 +317,8 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """The guest's CPU seconds at the freeze."""
     realtime: int = 0
     """The source's wall clock after the freeze, in nanoseconds; 0 for a stored guest or a checkpoint."""
+    keeps_datagrams: bool | None = None
+    """Whether ``sockets`` has all datagrams and pending errors of the UDP sockets. An older source may have lost some."""
 
 
 @record(frozen=True, kw_only=True)

@@ -56,6 +56,8 @@ Versions that advertise no level are below all of these.
 """
 SANDBOXES = 6
 """The lowest :data:`RESTORES` level that supports a guest with a view or a user namespace (:mod:`mig.sandbox`)."""
+DATAGRAMS = 6
+"""The lowest :data:`RESTORES` level that restores all datagrams and the pending error of a UDP socket, or reports their loss."""
 SEMAPHORES = 5
 """The lowest :data:`RESTORES` level that supports semaphores that stay at home (:mod:`mig.semaphores`)."""
 ORPHANS = 4
@@ -163,7 +165,7 @@ class Destination:
         pages = pages or {}
         files = sorted((found | {name: p.size for name, p in pages.items()}).items())
         total = sum(size for _, size in files)
-        await wire.asend(self.sock, **Images(files=files, **head).to_map())
+        await wire.asend(self.sock, **Images(files=files, keeps_datagrams=True, **head).to_map())
         sent, half_way = 0, False
         small = bytearray()
         for name, size in files:

@@ -24,6 +24,7 @@ _TX_DROPPED = 11
 _REMEDY = f"if it needs every datagram, {losses.RUN_AGAIN}"
 IN_CELL = f"it sent datagrams faster than they could be passed to its home, and some were dropped; {_REMEDY}"
 IN_TUNNEL = f"its move could not wait for all packets between its host and its home, so datagrams may be lost; {_REMEDY}"
+OLDER_NODE = f"a node of an older version has handled its UDP sockets in a move, so datagrams or a pending error may be lost; {_REMEDY}"
 
 
 class AtHome:

@@ -524,6 +524,11 @@ class HomeNetwork:
         """Tell the guest's user of a network failure."""
         self._owner.network_failed(reason)
 
+    def warn_of_older_host(self) -> None:
+        """Warn if the guest has UDP ports, because its keeper drops the datagrams in the tunnel when it freezes it."""
+        if self._kept.ports("udp"):
+            self.warn(drops.OLDER_NODE)
+
     def _release(self, queue: Queue, verdict: int) -> None:
         """Release a queue, and make up for the datagrams that the kernel has dropped from it."""
         lost: list[int] = []

@@ -153,6 +153,12 @@ def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
     return among(procfs.targets(pids), {})
 
 
+def has_udp(pids: Iterable[int]) -> bool:
+    """Return whether one of these processes has a UDP socket with a port."""
+    close(its := of_tree(pids).values())
+    return any(s.protocol == "udp" and s.local[1] for s in its)
+
+
 def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
     """Return the TCP and UDP sockets among these descriptors, by inode. Those in ``known`` are reused, or closed if they are gone.
 

@@ -14,11 +14,12 @@ from pathlib import Path
 import pytest
 
 from mig import __version__, paths
+from mig.errors import MigError
 from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Surviving, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
 from tests.support.lab.busy_pipeline import streams_intact
-from tests.support.lab.helpers import migrate
+from tests.support.lab.helpers import migrate, servant
 
 __all__ = ["expected"]  # a fixture
 
@@ -26,6 +27,7 @@ pytestmark = pytest.mark.long
 
 RELEASE = "30fae3e"
 ROOT = Path(__file__).parents[2]
+UDP = "s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(('', 7720)); s.sendto(b'unread', ('127.0.0.1', 7720))"
 SOURCES = ("mig", "daemon", "tools")
 INSTALLED = "/var/tmp/installed"
 
@@ -125,3 +127,47 @@ def test_an_old_agent_still_replicates_to_its_guard(old, expected):
 def test_busy_pipes_work_between_versions(old, new):
     install(old, ROOT, paths.libexec(), __version__, only=new)
     assert streams_intact(old, ("n2", "n3", "n2"))
+
+
+def refusal(lab, guest, to):
+    with pytest.raises(MigError) as refused:
+        lab.ask(HOME, "migrate", wait=60, pid=guest.pid, to=to)
+    return " ".join(refused.value.lines())
+
+
+def test_udp_sockets_avoid_an_old_host_and_leave_it_with_a_warning(old):
+    install(old, ROOT, paths.libexec(), __version__, only=HOME)
+    with servant(old) as guest:
+        guest.do(UDP)
+        assert "it has a UDP socket, and n2 runs an older version" in refusal(old, guest, "n2")
+        assert guest.ask("s.recv(9)") == b"unread"
+        assert guest.end() == 0 and guest.last_words() == ""
+    for port, to in ((7720, "n3"), (0, "home")):  # home notices the first, and only the next keeper the second
+        with servant(old) as guest:
+            guest.move("n2")
+            guest.do(f"s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(('', {port})); s.sendto(b'x', ('127.0.0.1', 9))")
+            if port:
+                old.wait_for(lambda: any("udp 7720" in g["ports"] for g in old.guests(HOME)), "home has reserved the port")
+            guest.move(to)
+            assert guest.end() == 0
+            assert guest.last_words().count("a node of an older version has handled its UDP sockets") == 1
+
+
+def test_an_old_home_loses_no_data_unnoticed(old):
+    for node in ("n2", "n3"):
+        install(old, ROOT, paths.libexec(), __version__, only=node)
+    with servant(old) as guest:
+        guest.do(UDP)
+        guest.move("n2")
+        old.wait_for(lambda: old.events("n2", kind="network", pid=guest.pid), "its host reports the risk")
+        assert f"it has a UDP socket, and {HOME} runs an older version" in refusal(old, guest, "n3")
+        guest.move("home")
+        assert guest.ask("s.recv(9)") == b"unread"
+    with servant(old) as guest, servant(old) as peer:
+        peer.do("l = socket.create_server(('127.0.0.1', 7721))")
+        guest.move("n2")
+        guest.do("s = socket.create_connection(('127.0.0.1', 7721)); s.setblocking(False); size = 0")
+        guest.do("while select.select([], [s], [], 1)[1]: size += s.send(bytes(1 << 20))\ns.close()")
+        assert "a closed connection to 127.0.0.1 whose data has not all arrived" in refusal(old, guest, "n3")
+        assert peer.ask("len(l.accept()[0].makefile('rb').read())") == guest.ask("size")
+        guest.move("n3")

@@ -267,6 +267,8 @@ class Resources:
             case home.HoldNetwork(connections=connections, pids=pids):
                 if pids is None:
                     self.network.hold_there(_connections(connections))
+                    if not k.keeps_datagrams:
+                        self.network.warn_of_older_host()
                 elif self._keepers.is_local(k):
                     self.network.hold_here(sockets.of_tree(pids))
                 await k.send(home.NetworkHeld())
