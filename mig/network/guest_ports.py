@@ -66,6 +66,10 @@ class GuestPorts:
         """The set of leased ports."""
         return self._lease.held if self._lease is not None else 0
 
+    def may_use(self, port: int) -> bool:
+        """Return whether the guest's user may bind this port."""
+        return self._root or port >= 1024
+
     def added_to(self, network: HomesNetwork) -> HomesNetwork:
         """Return ``network`` with this guest's ports filled in, as its cell needs it."""
         assert self._lease is not None
@@ -100,7 +104,7 @@ class GuestPorts:
         self.kept.close()
         self._private_addresses = {a for a in addresses if not _is_ours(a)}
         here = [place for place in bound if place[1] not in self._private_addresses]
-        self._private_ports = {(p[0], p[2]) for p in here if not ((self._root or p[2] >= 1024) and self.kept.have(p, bound))}
+        self._private_ports = {(p[0], p[2]) for p in here if not (self.may_use(p[2]) and self.kept.have(p, bound))}
         self.kept.release({name: portset.of_ports(p[2] for p in here if (name, p[2]) not in self._private_ports) for name in PROTOCOLS})
         for protocol, port in sorted(self._private_ports):
             self._tell(f"another program has its {protocol.upper()} port {port}: only its own processes can reach it there")
@@ -126,9 +130,9 @@ class GuestPorts:
     def reported(self, report: PortsUsed) -> None:
         """Note a report for the next :meth:`review`."""
         self._unread, self._wanted = report, report.wanted
-        self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
+        self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self.may_use(port)}
         self._bound = {p for p in self._bound if (p[0], p[2]) not in self._private_ports and p[1] not in self._private_addresses}
-        self._locks = {(a, port) for a, port in report.locks[:MOST] if (self._root or port >= 1024) and 0 < port < 1 << 16}
+        self._locks = {(a, port) for a, port in report.locks[:MOST] if self.may_use(port) and 0 < port < 1 << 16}
         self._locks = {p for p in self._locks if ("tcp", p[1]) not in self._private_ports}
         self._groups.have(report.groups)
         self._lost &= self._bound

@@ -14,36 +14,23 @@ import logging
 import socket
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Protocol
 
-from mig import losses, paths
+from mig import paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
 from mig.messages.home import Packets, PortsUsed, Stored
 from mig.messages.migration import HomesNetwork, Taken
 from mig.model import ProcessFacts
-from mig.network import (
-    addresses,
-    datagrams,
-    drops,
-    external_contact,
-    home_names,
-    oversized,
-    policy,
-    portset,
-    reuseport,
-    rules,
-    sender,
-    sockets,
-    wiring,
-)
+from mig.network import addresses, drops, external_contact, home_names, lost_datagrams, policy, portset, reuseport, rules, sender, sockets
+from mig.network.first_packets import FirstPackets
+from mig.network.guest_connections import GuestConnections
 from mig.network.guest_ports import GuestPorts
 from mig.network.left_behind import LeftBehind
-from mig.network.ports import Local, Question, about, transport
-from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
-from mig.network.rules import FAMILIES, Connection, conns, of_connection, of_port
-from mig.network.wiring import Wiring
+from mig.network.ports import Question
+from mig.network.queue import ACCEPT, DROP, REPEAT
+from mig.network.rules import Connection, of_port
+from mig.network.wiring import Wiring, unable
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -75,27 +62,11 @@ class Owner(Protocol):
         """Report a failure that puts the guest's result in doubt, such as dropped datagrams."""
 
 
-@dataclass(frozen=True)
-class _Late:
-    """The closed connections whose remaining data a previous cell still sends, and the queue of packets for that cell."""
-
-    queue: Queue
-    chain: str
-    keys: dict[rules.Family, list[bytes]]
-
-
-def _by_family(connections: Iterable[Connection]) -> dict[rules.Family, list[bytes]]:
-    keys: dict[rules.Family, list[bytes]] = {f: [] for f in FAMILIES}
-    for c in connections:
-        keys[c.family].append(of_connection(c))
-    return keys
-
-
 class HomeNetwork:
     """The network of the guest whose deputy is process ``pid``. ``root`` says whether the guest may use privileged ports."""
 
     def __init__(self, pid: int, root: bool, owner: Owner) -> None:
-        self._pid, self._root, self._owner = pid, root, owner
+        self._pid, self._owner = pid, owner
         self._sender = sender.of(pid)
         self._policy = policy.Policy()
         self.why_not: str | None = None
@@ -108,7 +79,8 @@ class HomeNetwork:
         self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed, owner.result_in_doubt)
         self._kept = self._ports.kept
         self._others = home_names.Poller(self._kept.own)
-        self._oversized = oversized.Collector(owner.deliver)
+        self._connections = GuestConnections(self._ports)
+        self._first = FirstPackets(self._ports, self._connections, owner.ask_bound, owner.deliver, self._sync)
         self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
         """The leased, the reserved and the shared ports, as they are currently in the packet rules."""
         self._present = 0
@@ -126,15 +98,8 @@ class HomeNetwork:
         """Whether the guest is in a cell that uses the lent network."""
         self._its: dict[int, sockets.Inet] = {}
         """The guest's sockets at home, by inode."""
-        self._own: set[Connection] = set()
-        """The guest's connections at its last freeze."""
-        self._brought: set[Connection] = set()
-        """The guest's connections when it left home. It may return with one that has ended, which no host reports."""
-        self._waiting: dict[Question, list[Packet]] = {}
         self._opening: asyncio.TimerHandle | None = None
         """The timer that retries opening the gate."""
-        self._late: dict[int, _Late] = {}
-        """The previous cells that still send the remaining data of connections that the guest had closed, by epoch."""
         self._drops = drops.AtHome(owner.network_failed)
         self.left_behind = LeftBehind(owner.result_in_doubt)
 
@@ -151,16 +116,7 @@ class HomeNetwork:
             self._prepare()
         except OSError as e:
             why = f"home cannot lend it its network ({e.strerror}): try again later"
-        if policy.filters_sockets(group):
-            why = (
-                f"its cgroup {group} filters its sockets with BPF (systemd's IPAddressDeny=, IPAccounting=, SocketBindDeny=), which would "
-                "not hold on another node: run it at home, or outside of that unit"
-            )
-        elif required and self.why_not:
-            why = f"home's firewall has rules by user or cgroup, and home cannot lend its network ({self.why_not}): run it at home"
-        elif required and len(facts.uids) > 1:
-            why = "its processes have several users, which home's firewall rules by user could not tell apart: run it at home"
-        if why:
+        if why := policy.obstacle(group, by_sender=required, unable=self.why_not or "", users=len(facts.uids)) or why:
             raise CannotMove(f"{facts.comm} ({self._pid}) cannot be moved", reasons=[why])
         if self._routes is None:
             log.info("no network for the guest: %s", self.why_not)
@@ -173,7 +129,7 @@ class HomeNetwork:
     def probe(self) -> None:
         """Set :attr:`why_not`, unless it is known. Blocks for up to an RCU grace period; a thread may call it before the first offer."""
         if self.why_not is None:
-            self.why_not = wiring.unable()
+            self.why_not = unable()
 
     def _prepare(self) -> None:
         self.probe()
@@ -299,15 +255,16 @@ class HomeNetwork:
 
     def drop(self, epoch: int) -> None:
         """Close the tunnel of the cell of ``epoch``, which is gone or will never run."""
-        if (number := self._tunnels.pop(epoch, 0)) and self._wires is not None:
-            self._wires.end(number)
         self._offered &= epoch <= self._present
-        self._forget(epoch)
+        if self._wires is not None:
+            if number := self._tunnels.pop(epoch, 0):
+                self._wires.end(number)
+            self._connections.forget(self._wires, epoch)
 
     def close(self) -> None:
         """Remove all rules, queues, tunnels and port reservations; idempotent."""
         self._cancel_opening()
-        for epoch in [*self._late, *self._tunnels]:
+        for epoch in [*self._connections.lingering, *self._tunnels]:
             self.drop(epoch)
         sockets.close(self._its.values())
         self._its = {}
@@ -337,7 +294,7 @@ class HomeNetwork:
     def rehearse(self, its: Iterable[sockets.Inet]) -> None:
         """Precompute the rule changes that :meth:`hold_here` will need for roughly these sockets, to shorten the pause."""
         if self._wires is not None:
-            self._connections(c for s in its if (c := s.connection) is not None)
+            self._connections.as_rules(self._wires.table, (c for s in its if (c := s.connection) is not None))
             rules.still(self._wires.table)
 
     def hold_here(self, its: dict[int, sockets.Inet]) -> None:
@@ -345,19 +302,18 @@ class HomeNetwork:
         self.open()
         assert self._wires is not None
         self._its = its
-        self._own = {c for s in its.values() if (c := s.connection) is not None}
-        self._brought = self._own | sockets.ended(its.values())
+        self._connections.leave_home(its.values())
         ports = [of_port("tcp", p) for p in sockets.listening(its.values())]
         ports += sorted({of_port("udp", s.local[1]) for s in its.values() if s.protocol == "udp" and s.local[1]})
-        self._wires.change(*self._connections(self._own), *rules.still(self._wires.table), *self._wires.table.add("gate", ports))
+        self._wires.change(*self._routed(), *rules.still(self._wires.table), *self._wires.table.add("gate", ports))
 
     def hold_there(self, own: Iterable[Connection]) -> None:
         """Queue at home all packets for the guest, which is frozen on its host with the connections ``own``."""
         if self._wires is None or not self._epoch:
             return
         self._wires.pause(self._tunnels[self._epoch], True)
-        self._own = self._trusted(own)
-        self._wires.change(*self._connections(self._own))
+        self._connections.own = self._connections.trusted(own)
+        self._wires.change(*self._routed())
 
     def packets(self, epoch: int) -> Packets:
         """Count the packets that wait for the guest, and those that have passed the tunnel of the cell of ``epoch``."""
@@ -366,46 +322,23 @@ class HomeNetwork:
         carried = links.carried(self._tunnels[epoch]) if epoch in self._tunnels else None
         return Packets(waiting=self._wires.guest.waiting() + self._wires.wait.waiting(), carried=carried)
 
-    def _trusted(self, reported: Iterable[Connection]) -> set[Connection]:
-        """Filter the connections that a host reports, trusting only those that came from home or use one of the guest's ports."""
-        leased = f"{self._ports.held:065536b}"[::-1]
-        kept = {protocol: self._kept.ports(protocol) for protocol in rules.PROTOCOLS}
-        its = set()
-        for c in reported:
-            if c in self._own or leased[c.local[1] & 0xFFFF] == "1" or c.local[1] in kept.get(c.protocol, ()):
-                its.add(c)
-            else:
-                log.warning("%s is not a connection of the guest; its host's report is ignored", c)
-        return its
-
     def refuses(self, wanted: list[Connection]) -> list[str]:
         """Describe those of the ``wanted`` sockets that the guest may not have when it is restored at home; see :meth:`make_room`."""
-        kept = {*self._kept.ports("tcp"), *self._kept.ports("udp")}
-        its = self._brought | self._trusted(c for c in wanted if c.protocol == "tcp" and c.remote[1] and c not in self._brought)
-        return [
-            f"{c.protocol} port {c.local[1]}"
-            for c in wanted
-            if not (c in its if c.protocol == "tcp" and c.remote[1] else self._may(c.local) or c.local[1] in kept or not c.local[1])
-        ]
+        return [f"{c.protocol} port {c.local[1]}" for c in self._connections.refused(wanted)]
 
-    def _connections(self, own: Iterable[Connection]) -> list[Message]:
-        """Return the rule changes that make the guest's connection sets hold ``own``, plus the closed connections of previous cells."""
+    def _routed(self) -> list[Message]:
         assert self._wires is not None
-        table, made = self._wires.table, []
-        for f, keys in _by_family(own).items():
-            last = {k for late in self._late.values() for k in late.keys[f]}
-            made += [table.empty(conns(f)), *table.add(conns(f), sorted(last.union(keys)))]
-        return made
+        return self._connections.as_rules(self._wires.table, self._connections.own)
 
     def make_room(self) -> None:
         """Release the reserved ports, so that the guest can bind them when it is restored at home."""
         if self._wires is not None:
             ports, self._is_returning = self._kept.ports("tcp"), True
-            self._wires.change(*self._wires.table.add("gate", self._kept.keys()))  # first, or a packet would find its port closed
-            self._wires.change(*self._wires.table.add("gate", [of_port(k.protocol, k.address[1]) for k in self._kept.free()]))
+            self._wires.change(*self._wires.table.add("gate", self._kept.wanted_keys()))  # first, or a packet would find its port closed
+            self._kept.free()
             if not self._epoch:  # it was stored: the packets of one restored socket must wait for the next
-                self._wires.change(*self._connections(self._own))
-            sockets.destroy_leftovers(self._own, ports)
+                self._wires.change(*self._routed())
+            sockets.destroy_leftovers(self._connections.own, ports)
 
     def stays(self) -> None:
         """Resume delivering packets to the guest where it is, after an aborted move."""
@@ -414,9 +347,9 @@ class HomeNetwork:
         if not self._epoch:
             self._at_home()
             return
-        if self._epoch in self._late:
+        if self._epoch in self._connections.lingering:
             self._wires.read(self._tunnels[self._epoch], self._wires.guest)
-            self._forget(self._epoch)
+            self._connections.forget(self._wires, self._epoch)
             self.left_behind.note(self._epoch, 0)
         self._wires.pause(self._tunnels[self._epoch], False)
         self._open_again(time.monotonic() + _COPY_ENDS_S)
@@ -446,8 +379,8 @@ class HomeNetwork:
     def _release_home(self) -> None:
         """Hand the guest's connections and their queued packets back to home's own network stack."""
         assert self._wires is not None
-        self._wires.change(*self._connections([]))
-        self._release(self._wires.guest, ACCEPT)
+        self._wires.change(*self._connections.as_rules(self._wires.table, []))
+        lost_datagrams.release(self._wires.guest, ACCEPT, self._owner.result_in_doubt)
 
     def arrived(self, epoch: int, *, home: bool) -> None:
         """Complete a move: the guest runs in the cell of ``epoch``. A remote cell without a tunnel has not used the network yet."""
@@ -455,7 +388,7 @@ class HomeNetwork:
         self._away = not home and self._routes is not None
         if epoch != self._present:  # its cell has what was offered, and has missed all changes since
             self._present, self._offered, self._lent = epoch, False, None
-            self._ports.arrived(self._own if home else None)
+            self._ports.arrived(self._connections.own if home else None)
         if self._wires is not None:
             left, self._epoch = self._epoch, epoch if epoch in self._tunnels else 0
             if not self._epoch:
@@ -479,7 +412,7 @@ class HomeNetwork:
 
     def stored(self, epoch: int, images: Stored) -> None:
         """Reserve the ports of a guest that is stored and runs nowhere. Clients wait until it resumes. Raises ``OSError``."""
-        for earlier in self._tunnels.keys() - self._late.keys():
+        for earlier in self._tunnels.keys() - self._connections.lingering:
             self.drop(earlier)
         self._away, self._epoch, self._present, self._offered = False, 0, epoch, False
         self._ports.arrived(None)
@@ -489,7 +422,7 @@ class HomeNetwork:
             self._ports.reserve([(protocol, address, port) for protocol, address, port in images.bound], images.addresses)
             self._cancel_opening()
             self._gated = True
-            self._wires.change(*self._connections([]), *self._wires.table.add("gate", self._kept.keys()))
+            self._wires.change(*self._connections.as_rules(self._wires.table, []), *self._wires.table.add("gate", self._kept.keys()))
             self._wires.guest.release(DROP)  # for a copy that is lost, which was further on than these images
             self._sync()
 
@@ -514,10 +447,8 @@ class HomeNetwork:
         self._cancel_opening()
         self._gated = self._is_returning = False
         self._wires.change(self._wires.table.empty("gate"))
-        self._release(self._wires.wait, verdict)
-        waiting, self._waiting = self._waiting, {}
-        for packet in (p for some in waiting.values() for p in some):
-            self._wires.ask.judge(packet, verdict)
+        lost_datagrams.release(self._wires.wait, verdict, self._owner.result_in_doubt)
+        self._first.release(self._wires, verdict)
         self._drops.check_queues(self._wires.guest, self._wires.wait)
 
     def warn(self, reason: str) -> None:
@@ -528,26 +459,6 @@ class HomeNetwork:
         """Warn if the guest has UDP ports, because its keeper drops the datagrams in the tunnel when it freezes it."""
         if self._kept.ports("udp"):
             self.warn(drops.OLDER_NODE)
-
-    def _release(self, queue: Queue, verdict: int) -> None:
-        """Release a queue, and make up for the datagrams that the kernel has dropped from it."""
-        lost: list[int] = []
-
-        def replace(packet: Packet) -> None:
-            protocol, at = transport(packet.data)
-            if protocol == socket.IPPROTO_UDP:
-                _, local, remote = about(packet)
-                with contextlib.suppress(OSError):
-                    if packet.is_whole and not oversized.is_one(packet):
-                        datagrams.send_again(remote, local, packet.data[at + 8 :])
-                        return
-                lost.append(local[1])
-
-        queue.release(verdict, replace)
-        if lost:
-            why = "a firewall chain at home was removed while they waited for its move"
-            ports = ", ".join(map(str, sorted(set(lost))))
-            self._owner.result_in_doubt(f"{len(lost)} UDP packet(s) for port {ports} are lost: {why}; {losses.RUN_AGAIN}")
 
     def _keep_ports(self) -> None:
         """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections
@@ -568,82 +479,21 @@ class HomeNetwork:
         """Keep routing the ``closed`` connections to the cell that the guest is leaving, which has ``unsent`` bytes (None: unknown)."""
         if self._wires is None or not self._epoch:
             return
-        table = self._wires.table
-        late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(self._trusted(closed)))
+        queue = self._connections.linger(self._wires, self._epoch, closed)
         self.left_behind.note(self._epoch, unsent)
-        chain = table.chain(late.chain), table.rule(late.chain, self._wires.put(late.queue.number))
-        named = [m for f, keys in late.keys.items() for m in (*table.add(conns(f), keys), *table.add(rules.late(f), keys, late.chain))]
-        self._wires.change(*chain, *named)
-        self._release(self._wires.guest, REPEAT)  # some of theirs may wait there by now
-        self._wires.read(self._tunnels[self._epoch], late.queue)
+        lost_datagrams.release(self._wires.guest, REPEAT, self._owner.result_in_doubt)  # some of theirs may wait there by now
+        self._wires.read(self._tunnels[self._epoch], queue)
         self._wires.pause(self._tunnels[self._epoch], False)
-
-    def _forget(self, epoch: int) -> None:
-        if (late := self._late.pop(epoch, None)) is None:
-            return
-        if self._wires is not None:
-            table = self._wires.table
-            self._wires.change(
-                *(m for f, keys in late.keys.items() for m in table.remove(rules.late(f), keys)), *table.end_chain(late.chain)
-            )
-        late.queue.close()
 
     # -- ports that it has opened elsewhere ------------------------------------------------------------------------------------
 
     def _asked(self) -> None:
-        """Handle first packets to ports that nobody has at home, and from ports that are not yet known to be the guest's."""
         assert self._wires is not None
-        for packet in self._wires.ask.take():
-            protocol, local, remote = about(packet)
-            question, is_shared = Question(protocol, local), local[1] in self._in_rules[2]
-            if packet.leaves:
-                self._wires.ask.judge(packet, REPEAT if self._reserve_source_port(protocol, local, remote) else DROP)
-            elif not self._epoch or not self._may(local):
-                self._wires.ask.judge(packet, ACCEPT)
-            elif protocol == "udp" and (is_shared or oversized.is_one(packet)) and (kept := self._kept.sockets(question)):
-                if self._gated:
-                    self._waiting.setdefault(question, []).append(packet)
-                else:
-                    self._oversized.expect(packet, kept)
-                    self._wires.ask.judge(packet, ACCEPT)
-                    self._oversized.collect()
-            else:
-                self._waiting.setdefault(question, []).append(packet)
-                if len(self._waiting[question]) == 1:
-                    self._owner.ask_bound(question)
-
-    def _may(self, local: Local) -> bool:
-        return self._root or local[1] >= 1024
-
-    def _reserve_source_port(self, protocol: str, local: Local, remote: Local) -> bool:
-        """Reserve a source port that the guest chose itself; return whether it may use that port."""
-        assert self._wires is not None
-        if not self._may(local) or not self._kept.take(protocol, local, listens=False):
-            return False
-        if protocol == "tcp":
-            self._own.add(c := Connection(protocol, local, remote))
-            self._wires.change(*self._wires.table.add(conns(c.family), [of_connection(c)]))
-        else:
-            self._sync()
-        return True
+        self._first.read(self._wires, self._in_rules[2], has_tunnel=self._epoch > 0, is_gated=self._gated)
 
     def answered(self, question: Question, bound: str) -> None:
-        """Handle the keeper's reply: the guest has bound the port at address ``bound``, or, if that is "", home's kernel refuses the
-        packets.
-        """
+        """Handle the keeper's reply: the address at which the guest has ``bound`` the port, or "" to have home refuse the packets."""
         if bound and self._is_returning:  # a reservation would be in CRIU's way
             log.info("the packets for %s port %d wait for the restore", question.protocol.upper(), question.local[1])
-            return
-        packets = self._waiting.pop(question, [])
-        if self._wires is None or not packets:
-            return
-        if bound == "::" and ":" not in question.local[0]:  # how a keeper of version 0.1 names a socket for both families
-            bound = "0.0.0.0"
-        there = bool(bound) and self._epoch > 0
-        if there and question.protocol == "udp":  # not before: at a shared port, other senders may be those of another program
-            self._kept.disconnect(question.local[1])
-        there = there and (self._kept.gets(question) or self._kept.take(question.protocol, (bound, question.local[1]), listens=True))
-        if there:
-            self._sync()
-        for packet in packets:  # one that no kept socket gets would be asked about for ever
-            self._wires.ask.judge(packet, REPEAT if there and self._kept.gets(question) else ACCEPT)
+        elif self._wires is not None:
+            self._first.answered(self._wires, question, bound if self._epoch else "")

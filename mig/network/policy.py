@@ -94,3 +94,20 @@ def _programs(group: Path, attach_types: Iterable[int]) -> int:
     finally:
         os.close(fd)
     return count
+
+
+def obstacle(cgroup: Path | None, *, by_sender: bool, unable: str, users: int) -> str:
+    """Return why a tree in ``cgroup`` would escape home's rules on another node, or "".
+
+    ``by_sender``: the firewall has rules by user or cgroup. ``unable``: why home cannot lend its network, or "".
+    """
+    if filters_sockets(cgroup):
+        return (
+            f"its cgroup {cgroup} filters its sockets with BPF (systemd's IPAddressDeny=, IPAccounting=, SocketBindDeny=), which would "
+            "not hold on another node: run it at home, or outside of that unit"
+        )
+    if by_sender and unable:
+        return f"home's firewall has rules by user or cgroup, and home cannot lend its network ({unable}): run it at home"
+    if by_sender and users > 1:
+        return "its processes have several users, which home's firewall rules by user could not tell apart: run it at home"
+    return ""

@@ -218,12 +218,15 @@ class ReservedPorts:
         """
         return sorted({where for p, s in self._all.items() if (p.listens or p.protocol == "udp") for where in _alone(p, s)})
 
-    def free(self) -> list[Endpoint]:
-        """Release all ports, and return the endpoints at which the guest receives. :meth:`take_again` undoes this."""
+    def wanted_keys(self) -> list[bytes]:
+        """Return :meth:`keys`, and those of the receiving ports that :meth:`take_again` has yet to reserve."""
+        return sorted({of_port(p.protocol, p.address[1]) for p in (*self._all, *self._freed) if _receives(p)})
+
+    def free(self) -> None:
+        """Release all ports. :meth:`take_again` undoes this."""
         places = [*(p._replace(address=(a, p.address[1])) for p, s in self._all.items() for a in _addresses(p, s)), *self._freed]
         self.close()
         self._freed = places
-        return [p for p in places if p.listens or p.protocol == "udp"]
 
     def take_again(self) -> bool:
         """Reserve the freed ports again after an aborted move home; return whether all receiving ports are reserved.

@@ -1,0 +1,83 @@
+"""Verdicts at home for the packets that no rule can classify: to ports that nobody has, and from ports not known to be the guest's.
+
+Datagrams for :mod:`mig.network.oversized` arrive in the same queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+
+from mig.network import oversized
+from mig.network.guest_connections import GuestConnections
+from mig.network.guest_ports import GuestPorts
+from mig.network.ports import Local, Question, about
+from mig.network.queue import ACCEPT, DROP, REPEAT, Packet
+from mig.network.rules import Connection
+from mig.network.wiring import Wiring
+
+
+class FirstPackets:
+    """The reader of one guest's queue ``ask``.
+
+    ``ask`` sends a question to the keeper, and ``deliver`` a packet. ``sync`` updates the packet rules after a port was reserved.
+    """
+
+    def __init__(
+        self, ports: GuestPorts, connections: GuestConnections, ask: Callable[[Question], None], deliver: Callable[[bytes], None],
+        sync: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._ports, self._kept, self._connections, self._ask, self._sync = ports, ports.kept, connections, ask, sync
+        self._oversized = oversized.Collector(deliver)
+        self._waiting: dict[Question, list[Packet]] = {}
+
+    def read(self, wires: Wiring, shared: Container[int], *, has_tunnel: bool, is_gated: bool) -> None:
+        """Judge the packets in the queue, or ask the keeper about them. ``shared`` has the UDP ports that the rules treat as shared."""
+        for packet in wires.ask.take():
+            protocol, local, remote = about(packet)
+            question = Question(protocol, local)
+            if packet.leaves:
+                wires.ask.judge(packet, REPEAT if self._reserve_source_port(wires, protocol, local, remote) else DROP)
+            elif not has_tunnel or not self._ports.may_use(local[1]):
+                wires.ask.judge(packet, ACCEPT)
+            elif protocol == "udp" and (local[1] in shared or oversized.is_one(packet)) and (kept := self._kept.sockets(question)):
+                if is_gated:
+                    self._waiting.setdefault(question, []).append(packet)
+                else:
+                    self._oversized.expect(packet, kept)
+                    wires.ask.judge(packet, ACCEPT)
+                    self._oversized.collect()
+            else:
+                self._waiting.setdefault(question, []).append(packet)
+                if len(self._waiting[question]) == 1:
+                    self._ask(question)
+
+    def _reserve_source_port(self, wires: Wiring, protocol: str, local: Local, remote: Local) -> bool:
+        """Reserve a source port that the guest chose itself; return whether it may use that port."""
+        if not self._ports.may_use(local[1]) or not self._kept.take(protocol, local, listens=False):
+            return False
+        if protocol == "tcp":
+            self._connections.add(wires, Connection(protocol, local, remote))
+        else:
+            self._sync()
+        return True
+
+    def answered(self, wires: Wiring, question: Question, bound: str) -> None:
+        """Judge the packets that waited for ``question``. They are the guest's if it has ``bound`` an address, and else home's."""
+        if not (packets := self._waiting.pop(question, [])):
+            return
+        protocol, (address, port) = question
+        if bound == "::" and ":" not in address:  # how a keeper of version 0.1 names a socket for both families
+            bound = "0.0.0.0"
+        if bound and protocol == "udp":  # not before: at a shared port, other senders may be those of another program
+            self._kept.disconnect(port)
+        there = bool(bound) and (self._kept.gets(question) or self._kept.take(protocol, (bound, port), listens=True))
+        if there:
+            self._sync()
+        for packet in packets:  # one that no kept socket gets would be asked about for ever
+            wires.ask.judge(packet, REPEAT if there and self._kept.gets(question) else ACCEPT)
+
+    def release(self, wires: Wiring, verdict: int) -> None:
+        """Give all waiting packets this verdict."""
+        waiting, self._waiting = self._waiting, {}
+        for packet in (p for some in waiting.values() for p in some):
+            wires.ask.judge(packet, verdict)
