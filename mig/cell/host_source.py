@@ -47,7 +47,7 @@ from mig.messages.migration import HomesPart
 from mig.migration import home_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
-from mig.migration.peer import Destination
+from mig.migration.peer import DATAGRAMS, Destination
 from mig.migration.runner import describe
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
@@ -193,14 +193,6 @@ class HostSource(SourceBase):
         """Return the keys of the placeholders on a host, and of the real semaphores at home."""
         return self.keeper.semaphores.keys()
 
-    def older_node(self) -> str:
-        """As :meth:`SourceBase.older_node`. An older home does not tell when the tunnel is empty."""
-        return super().older_node() or ("" if self._counts_packets else self.keeper.home.name)
-
-    def has_choice(self) -> bool:
-        """Return False if the guest goes home or to its disk, or if this node goes down."""
-        return self.wanted[0] != LEAVING and self.dest.node.id != self.keeper.home.id
-
     def guest_cpu_s(self) -> float:
         """Return the guest's CPU seconds on all nodes."""
         return self.guest.cpu_s()
@@ -337,7 +329,7 @@ class HostSource(SourceBase):
             await self.keeper.tell_agent(home.Notice(kind="network", text=drops.IN_TUNNEL, prints=True))
         if has_udp:
             network.deafen(True)
-        if self.older_node() and any(s.protocol == "udp" and s.local[1] for s in self.inet.values()):
+        if (self.dest.restores < DATAGRAMS or not self._counts_packets) and inet.any_udp(self.inet.values()):
             network.warn(drops.OLDER_NODE)
 
     async def _unhold(self) -> None:

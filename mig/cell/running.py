@@ -315,9 +315,6 @@ class RunningKeeper(DestinationKeeper):
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:
             await self.tell_agent(notice)
-            if not self.request.children:  # an older home ignores notices
-                about = {"pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
-                await self.watchers.event(t=time.time(), kind=notice.kind, outcome="warning", reason=notice.text, **about)
 
     async def _send_stats(self) -> None:
         await self._send_warnings()

@@ -44,7 +44,7 @@ from mig.migration import home_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import DATAGRAMS, NEARBY, ORPHANS, SANDBOXES, SEMAPHORES, SERVICES, Destination
+from mig.migration.peer import NEARBY, ORPHANS, SANDBOXES, SEMAPHORES, SERVICES, Destination
 from mig.migration.sandboxed_source import SandboxedSource
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
@@ -196,7 +196,6 @@ class SourceBase:
             if self.dest.restores < NEARBY and (self.facts.loopback6 or any(e.x11 for e in self.facts.externals)):
                 why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
                 raise CannotMove(why, hint="update it, or take another node")
-            self._refuse_udp()
             if any(uring.held(p) for p in self.members()):
                 io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
             if self.facts.connected and answer.network:
@@ -225,21 +224,6 @@ class SourceBase:
     def members(self) -> list[int]:
         """Return all processes that move, zombies included."""
         return procfs.tree(self.pid, self.orphans())
-
-    def older_node(self) -> str:
-        """Return the name of a node in this move whose version loses datagrams without a warning, or ""."""
-        return self.dest.node.name if self.dest.restores < DATAGRAMS else ""
-
-    def has_choice(self) -> bool:
-        """Return whether the tree could stay, or go home instead, at no risk to it."""
-        return True
-
-    def _refuse_udp(self) -> None:
-        """Raise :class:`CannotMove` if the tree has a UDP socket that it need not entrust to an older version."""
-        if (node := self.older_node()) and self.has_choice() and inet.has_udp(self.members()):
-            why = f"it has a UDP socket, and {node} runs an older version, which may lose datagrams in a move"
-            hint = f"update {node}, or run it at home"
-            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=[why], hint=hint)
 
     async def _refuse_shm_users(self) -> None:
         """Raise :class:`CannotMove` if the tree uses a name in /dev/shm, which an older destination cannot provide."""
@@ -446,7 +430,6 @@ class SourceBase:
                 self._wait_for_exiting()
                 self.calls = restart_syscalls.interrupted(waiting)
                 if not (why := self._not_now(waiting, diag)):
-                    self._refuse_udp()  # it may have opened one since it was asked for
                     return
                 self.calls = []
                 self.group.thaw()

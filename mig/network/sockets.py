@@ -156,6 +156,11 @@ def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
 def has_udp(pids: Iterable[int]) -> bool:
     """Return whether one of these processes has a UDP socket with a port."""
     close(its := of_tree(pids).values())
+    return any_udp(its)
+
+
+def any_udp(its: Iterable[Inet]) -> bool:
+    """Return whether one of these is a UDP socket with a port."""
     return any(s.protocol == "udp" and s.local[1] for s in its)
 
 

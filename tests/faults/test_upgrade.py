@@ -28,6 +28,7 @@ pytestmark = pytest.mark.long
 RELEASE = "30fae3e"
 ROOT = Path(__file__).parents[2]
 UDP = "s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(('', 7720)); s.sendto(b'unread', ('127.0.0.1', 7720))"
+UDP_WARNING = "a node of an older version has handled its UDP sockets"
 SOURCES = ("mig", "daemon", "tools")
 INSTALLED = "/var/tmp/installed"
 
@@ -135,13 +136,13 @@ def refusal(lab, guest, to):
     return " ".join(refused.value.lines())
 
 
-def test_udp_sockets_avoid_an_old_host_and_leave_it_with_a_warning(old):
+def test_udp_sockets_move_to_and_from_an_old_host_with_a_warning(old):
     install(old, ROOT, paths.libexec(), __version__, only=HOME)
     with servant(old) as guest:
         guest.do(UDP)
-        assert "it has a UDP socket, and n2 runs an older version" in refusal(old, guest, "n2")
+        guest.move("n2")
         assert guest.ask("s.recv(9)") == b"unread"
-        assert guest.end() == 0 and guest.last_words() == ""
+        assert guest.end() == 0 and guest.last_words().count(UDP_WARNING) == 1
     for port, to in ((7720, "n3"), (0, "home")):  # home notices the first, and only the next keeper the second
         with servant(old) as guest:
             guest.move("n2")
@@ -150,7 +151,7 @@ def test_udp_sockets_avoid_an_old_host_and_leave_it_with_a_warning(old):
                 old.wait_for(lambda: any("udp 7720" in g["ports"] for g in old.guests(HOME)), "home has reserved the port")
             guest.move(to)
             assert guest.end() == 0
-            assert guest.last_words().count("a node of an older version has handled its UDP sockets") == 1
+            assert guest.last_words().count(UDP_WARNING) == 1
 
 
 def test_an_old_home_loses_no_data_unnoticed(old):
@@ -160,7 +161,7 @@ def test_an_old_home_loses_no_data_unnoticed(old):
         guest.do(UDP)
         guest.move("n2")
         old.wait_for(lambda: old.events("n2", kind="network", pid=guest.pid), "its host reports the risk")
-        assert f"it has a UDP socket, and {HOME} runs an older version" in refusal(old, guest, "n3")
+        guest.move("n3")
         guest.move("home")
         assert guest.ask("s.recv(9)") == b"unread"
     with servant(old) as guest, servant(old) as peer:

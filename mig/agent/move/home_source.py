@@ -37,9 +37,10 @@ from mig.messages.home import TUNNEL
 from mig.migration import home_locks
 from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
-from mig.migration.peer import Destination
+from mig.migration.peer import DATAGRAMS, Destination
 from mig.migration.source import Changed, SourceBase
 from mig.model import External, NodeInfo, ProcessFacts, twin_key
+from mig.network import drops, sockets
 from mig.network.receive_buffers import ReceiveBuffers
 from mig.tasks import all_of
 
@@ -308,6 +309,8 @@ class HomeSource(SourceBase):
     async def settled(self, outcome: Outcome) -> None:
         """Finish the move once its outcome is known. After a rollback the original gets its socket names back."""
         await self.home.resources.settle_names(back=outcome is not Outcome.ARRIVED, done=True)
+        if outcome is Outcome.ARRIVED and self.dest.restores < DATAGRAMS and sockets.any_udp(self.inet.values()):
+            self.home.resources.network.warn(drops.OLDER_NODE)
         await super().settled(outcome)
         if outcome is not Outcome.ARRIVED:
             await self._buffers.finish(timeouts.BETWEEN())  # the agent is about to exit
