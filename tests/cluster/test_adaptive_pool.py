@@ -122,6 +122,7 @@ def test_sshd_login_and_pamtester_each_count(desk: Any) -> None:
     wait_state(desk, "in-pool")
 
 
+@pytest.mark.thorough
 def test_a_dead_or_hung_daemon_delays_no_login_and_finds_out_afterwards(desk: Any) -> None:
     def login() -> float:
         began = time.monotonic()

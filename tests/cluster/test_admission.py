@@ -88,6 +88,7 @@ def test_a_process_that_acts_as_a_system_group_is_told_which_setting(lab: Any) -
     assert r.returncode == 3 and "processes of group 24 (allowed: 1000 to 65533): set allow_gids there" in r.stderr
 
 
+@pytest.mark.thorough
 def test_a_session_at_the_machine_has_a_capability_that_does_no_harm(lab: Any) -> None:
     """systemd gives cap_wake_alarm to all that a user starts at the machine itself."""
     start = "setpriv --reuid 1000 --regid 1000 --clear-groups --inh-caps +wake_alarm --ambient-caps +wake_alarm"

@@ -89,6 +89,7 @@ def test_mappings(lab: Any) -> None:
         assert lab.run("n1", "head -c 5 /tmp/p").stdout == "01234", "private is private"
 
 
+@pytest.mark.thorough
 def test_files_with_one_inode_number_on_two_file_systems(lab: Any) -> None:
     a, b = "/mnt/a", "/mnt/b"
     lab.run("n1", f"umask 0; for d in {a} {b}; do mkdir -p $d; mount -t tmpfs $d $d; echo $d > $d/file; done", check=True)
@@ -175,6 +176,7 @@ def test_what_exists_only_at_home(lab: Any) -> None:
         lab.wait_for(lambda: s.ask("os.path.exists('/tmp/dir')") is False)
 
 
+@pytest.mark.thorough
 def test_other_programs(lab: Any) -> None:
     script = "/usr/local/bin/only-home"
     lab.run("n1", f"printf '#!/bin/sh\\necho script of home $1\\n' > {script}; chmod 755 {script}", check=True)
@@ -186,6 +188,7 @@ def test_other_programs(lab: Any) -> None:
             assert s.ask("subprocess.run('kill -9 $$', shell=True).returncode") == -9
 
 
+@pytest.mark.thorough
 def test_directories_and_empty_descriptors(lab: Any) -> None:
     lab.run("n1", "rm -rf /tmp/many; mkdir /tmp/many; cd /tmp/many; touch $(seq 1 300)", check=True)
     with servant(lab) as s:

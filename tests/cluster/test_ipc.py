@@ -29,6 +29,7 @@ def _removed(lab: Any) -> Iterator[None]:
     lab.run("n1", "for key in 71 72 73; do ipcrm -M $key -S $key -Q $key; rm -f /dev/mqueue/$key; done")
 
 
+@pytest.mark.thorough
 def test_homes_objects_are_refused_to_a_guest(lab: Any) -> None:
     """Those from before the move and later ones, by key, and by a number that was only looked up."""
     with servant(lab) as other, servant(lab) as s:

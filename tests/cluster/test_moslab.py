@@ -169,6 +169,7 @@ def test_all_daemons_see_each_other(lab: Any) -> None:
         assert {r["name"]: r["state"] for r in rows} == {"n1": "alive", "n2": "alive", "n3": "alive"}
 
 
+@pytest.mark.thorough
 def test_a_killed_daemon_stays_dead_until_restarted(lab: Any) -> None:
     pid = lab.daemon_pid("n1")
     assert lab.run("n1", f"cat /proc/{pid}/comm; ps -o ppid= -p {pid}").stdout.split() == ["omdiscd", "1"]
@@ -494,6 +495,7 @@ def test_plan() -> None:
     assert network.BRIDGE not in {n.name for n in lab.nodes}
 
 
+@pytest.mark.thorough
 def test_nodes_have_their_own_uptime_and_a_boot_empties_tmp(own_lab: Any) -> None:
     lab = own_lab("--no-wait", nodes=2)
 

@@ -65,6 +65,7 @@ def test_the_best_node_for_a_job_is_not_the_busy_one(lab: Any) -> None:
     lab.wait_for(lambda: where(lab, job) in ("n2", "n3"), what="the job is placed")
 
 
+@pytest.mark.thorough
 def test_one_that_was_moved_before_its_mosrun_asked_is_a_job_all_the_same(lab: Any) -> None:
     """`mosrun CMD & migrate $! n2`: mosrun would end with an error, and CMD never start."""
     pid = lab.spawn("n1", ["python3", "-c", LOOP])

@@ -22,6 +22,7 @@ def why_not(lab: Any) -> str:
     return str(lab.ask("n2", "pool")["pool"]["why_not"])
 
 
+@pytest.mark.thorough
 def test_each_block_is_lifted_by_itself(pool: Any) -> None:
     pid = pool.spawn("n1", ["sleep", "1000"])
     migrate(pool, pid, "n2")

@@ -121,6 +121,7 @@ def test_much_comes_by_a_connection_that_was_made_on_localhost(lab: Any, guest: 
     at_home.answer()
 
 
+@pytest.mark.thorough
 def test_home_s_ipv6_loopback_is_the_guest_s(lab: Any, guest: Servant, at_home: Servant) -> None:
     service, old, only4, only6, both, closed = (next(_ports) for _ in range(6))
     at_home.do(f"say_back({service}, '::1'); s = socket.create_server(('::1', {old}), family=socket.AF_INET6)")
@@ -282,6 +283,7 @@ def test_a_port_that_is_taken_at_home_is_not_free(lab: Any, guest: Servant, at_h
     assert guest.ask(f"free('', {own})")
 
 
+@pytest.mark.thorough
 def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Servant) -> None:
     tun = lab.path("n2", "/dev/net/tun")
     away = tun.with_name("away")

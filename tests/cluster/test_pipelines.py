@@ -98,6 +98,7 @@ def test_a_guest_that_closes_its_output(lab: Any) -> None:
     assert out.startswith("said\neof\n") and out.endswith("143 0\n")
 
 
+@pytest.mark.thorough
 def test_a_slow_reader_holds_the_guest_back(lab: Any) -> None:
     guest = "echo pid $$ >&2; seq 1 200000"
     reader = "while [ ! -e /tmp/go ]; do sleep 0.05; done; md5sum"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import servant, where
 
@@ -14,6 +16,7 @@ def nice(lab: Any, node: str, what: str) -> set[int]:
     return {int(line.split()[0]) for line in lines if f"-m mig.{what}" in line}
 
 
+@pytest.mark.thorough
 def test_helpers_are_high_only_for_the_pause(lab: Any) -> None:
     faults = Faults(lab)
     with servant(lab) as s:

@@ -75,6 +75,7 @@ def test_who_may_not_order(pool: Any) -> None:
         pool.run("n2", ["mosctl", "reload"], check=True)
 
 
+@pytest.mark.thorough
 def test_a_node_that_is_gone_is_said_to_be(pool: Any) -> None:
     pool.cut("n2")
     try:

@@ -51,6 +51,7 @@ def test_a_session_leader_that_serves_a_terminal(lab: Any, uid: int, server: str
     assert course(lab, uid, SERVERS[server], ROUTE) == at_home
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("uid", USERS)
 def test_a_session_leader_whose_terminal_its_child_serves(lab: Any, uid: int) -> None:
     """At home the terminal hangs up when the child has left."""
@@ -72,6 +73,7 @@ open('{AT}/log', 'w').write(os.ttyname(os.open('/dev/tty', os.O_RDWR)) + ' end')
     assert wait_text(lab, f"{AT}/log") == "/dev/tty end"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("uid", USERS)
 def test_what_is_unread_in_pairs_of_terminals(lab: Any, uid: int) -> None:
     """Both directions, half a line, ends of files, raw modes, packet mode, sizes, high numbers, and a pair with one end closed."""

@@ -181,6 +181,7 @@ def test_a_connection_goes_where_the_guest_goes(lab: Any, service: Servant, gues
         assert guest.ask("(select.select([c], [], [], 120), c.recv(100))[1]") == b""
 
 
+@pytest.mark.thorough
 def test_abstract_names_of_home_are_there(lab: Any, service: Servant, guest: Servant) -> None:
     service.do(r"s = offers('\0early\0'); lock = socket.socket(socket.AF_UNIX); lock.bind('\0lock')")
     me = guest.ask("os.getpid(), os.geteuid(), os.getegid()")

@@ -120,6 +120,7 @@ def test_a_write_through_a_mapping_is_seen_by_this_job_and_the_next(lab: Any, di
     assert away(lab, f"{read}; rm {' '.join(names)}") == "c c c c c c\n"
 
 
+@pytest.mark.thorough
 def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
     lab.run("n1", f"mkdir {AT}/fs; mount -t tmpfs -o uid={USER} none {AT}/fs", check=True)
     lab.run("n1", "echo old > a.h; echo data > fs/input; sleep 0.1", USER, cwd=AT, check=True)

@@ -64,6 +64,7 @@ def test_guests_and_jobs_outlive_every_end_of_the_daemon(machine: Booted) -> Non
     pair.end()
 
 
+@pytest.mark.thorough
 def test_stopping_the_service_of_a_job_that_is_away_ends_it(machine: Booted) -> None:
     pair = Pair(machine)
     machine.run("systemctl", "stop", "job")
@@ -72,6 +73,7 @@ def test_stopping_the_service_of_a_job_that_is_away_ends_it(machine: Booted) -> 
     machine.lab.wait_for(lambda: not machine.lab.alive("n2", pair.guest), what="the guest has ended")
 
 
+@pytest.mark.thorough
 def test_a_reload_waits_and_fails_when_the_file_is_not_valid(machine: Booted) -> None:
     main, good = machine.show("MainPID"), machine.sh(f"cat {CONFIG}")
     try:
@@ -174,6 +176,7 @@ def test_the_idle_hint_of_a_display_lets_the_node_back(machine: Booted) -> None:
     assert not machine.pool()["sessions"]
 
 
+@pytest.mark.thorough
 def test_inviting_and_joining_start_the_unit(machine: Booted) -> None:
     machine.sh("systemctl stop omdiscd; rm /etc/mig/cluster.key; systemctl -q disable omdiscd")
     try:

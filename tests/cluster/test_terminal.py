@@ -46,6 +46,7 @@ def test_exit_status_of_a_foreground_job(lab: Any, to: str, uid: int) -> None:
     lab.run("n1", "rm /tmp/end", check=True)
 
 
+@pytest.mark.thorough
 def test_a_bash_that_loops_and_execs(lab: Any) -> None:
     sh = Shell(lab)
     loop = "i=0; while [ ! -e /tmp/end ]; do echo $i; i=$((i + 1)); sleep 0.1; done"

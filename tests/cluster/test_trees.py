@@ -224,6 +224,7 @@ def test_a_connection_that_waits_to_be_accepted(lab: Any) -> None:
         assert s.ask("say(first, b'old'), say(second, b'new')") == (b"OLD", b"NEW")
 
 
+@pytest.mark.thorough
 def test_a_connection_of_which_one_end_is_closed(lab: Any) -> None:
     """What was sent before is still to be read, then comes the end."""
     with servant(lab) as s:
@@ -250,6 +251,7 @@ def test_a_connection_that_a_stranger_has_not_accepted(lab: Any) -> None:
         assert s.ask("c.recv(100)") == b"hello"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("uid", USERS)
 def test_threads(lab: Any, uid: int) -> None:
     with servant(lab, uid) as s:

@@ -231,6 +231,7 @@ def test_mosrun(lab: LabUnderTest, refused: Refusals) -> None:
 # -- the other tools --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_mosctl_and_mosps(lab: LabUnderTest, refused: Refusals) -> None:
     for verb in ("lock", "unlock", "why"):
         refused(2, "mosctl", verb, NOBODY, says=[str(NOBODY)])

@@ -80,6 +80,7 @@ def test_death_of_the_destination_before_the_commit(lab: LabUnderTest, job: Job,
     moves_on(job, leg)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "points", some([((*SOURCE, "after_commit"),), (("after_dump", "after_commit"),)], (("after_dump", "after_commit"),)), ids="-".join
 )

@@ -62,6 +62,7 @@ def test_who_leads_the_session_of_its_terminal(lab: LabUnderTest) -> None:
     assert lab.events(HOME, kind="lost", pid=pid) and not lab.events(HOME, kind="end", pid=pid)
 
 
+@pytest.mark.thorough
 def test_the_file_server_dies_in_the_pause(lab: LabUnderTest, job: Job, faults: Faults) -> None:
     """The dump fails for that while CRIU is at work."""
     faults.set(HOME, "after_freeze", "hang")

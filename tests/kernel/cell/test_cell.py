@@ -377,6 +377,7 @@ def test_a_stopped_guest_arrives_stopped(within: Callable[[Test], None]) -> None
     within(test)
 
 
+@pytest.mark.thorough
 def test_an_interactive_shell_moves_with_its_foreground_job(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_terminal(line="bash --norc --noprofile -i")

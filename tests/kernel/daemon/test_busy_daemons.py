@@ -5,6 +5,7 @@ import signal
 import socket
 import threading
 
+import pytest
 from omdiscd.gossip.sockets import Binding, GossipSockets
 
 from tests.support.kernel.daemon_lab import PORT, base, nodes, sleeper
@@ -13,6 +14,7 @@ from tests.support.waiting import PATIENCE, until
 __all__ = ["base", "nodes", "sleeper"]
 
 
+@pytest.mark.thorough
 def test_an_order_waits_for_a_suspect_node_to_answer(nodes, sleeper):
     n1, n2 = nodes
     n1.stop()

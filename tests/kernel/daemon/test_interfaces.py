@@ -75,6 +75,7 @@ def test_who_has_only_ipv6_meets_who_has_both(machines: Callable[[str], Machine]
     until(lambda: b.sees(a="alive", b="alive", c="alive"))
 
 
+@pytest.mark.thorough
 def test_nothing_is_said_to_containers(machines: Callable[[str], Machine]) -> None:
     a, b = machines("a"), machines("b")
     for bridge in ("docker0", "br-0123456789ab", "virbr0"):
@@ -125,6 +126,7 @@ def test_the_doctor_names_who_is_heard_and_does_not_hear(machines: Callable[[str
     assert "UDP" in doctor(a)["network"]["remedy"] and "10.99.1.1" in doctor(a)["network"]["remedy"]
 
 
+@pytest.mark.thorough
 def test_the_doctor_names_the_pool_beside(machines: Callable[[str], Machine], tmp_path: Path) -> None:
     a, b = machines("a"), machines("b")
     cable(a, "e0", b, "e0")

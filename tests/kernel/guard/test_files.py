@@ -231,6 +231,7 @@ def test_many_random_changes(first: int) -> None:
     assert r.returncode == 0, r.stdout + r.stderr
 
 
+@pytest.mark.thorough
 def test_what_the_guard_lacks_is_waited_for(home: Home, host: Host, kept: str) -> None:
     """It has the names of all files in the directories that the job has used, and the contents of those that it has opened."""
     home.run(FILES + '    os.mknod("device", 0o20666, os.makedev(1, 3))')

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.kernel import uml
 
 PROGRAM = """
@@ -65,5 +67,6 @@ assert not (scope / "mig-home-1").exists() and Cgroup(scope).procs() == [job]
 """
 
 
+@pytest.mark.thorough
 def test_they_are_read_copied_and_lifted(tmp_path: Path) -> None:
     uml.run(PROGRAM, tmp_path)

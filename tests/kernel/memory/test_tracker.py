@@ -315,6 +315,7 @@ signal.pause()
     assert g.ask("all").endswith("wrong=0")
 
 
+@pytest.mark.thorough
 def test_an_asker_killed_at_any_time_leaves_no_trace(guests: Guests, run: Callable[..., Run]) -> None:
     g = run(guests.churn, "-m", 8, "-t", 2, "-n")
     g.line()

@@ -44,6 +44,7 @@ def installed(place: Installation) -> bytes:
     return (place.libexec / "criu/lib" / LIBRARY).read_bytes()
 
 
+@pytest.mark.thorough
 def test_a_copy_of_the_system_s_follows_its_libraries(place: Installation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system = Path(shutil.copytree(OURS, tmp_path / "system"))
     monkeypatch.syspath_prepend(system / "python")
