@@ -48,6 +48,7 @@ def pytest_configure(config: pytest.Config) -> None:
     clone.compile_sources()
     own_session()
     keys_interrupt()
+    os.environ.pop("PYTHONUNBUFFERED", None)  # else a guest's print is several writes, and a test could read half a line
     os.environ[MARK] = uuid.uuid4().hex  # every process that descends from this run carries it
     config.stash[_report] = []
     config.stash[_lock] = os.open(_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)

@@ -363,7 +363,7 @@ def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider
     there = lab.run("n2", "pgrep -u 1000 -f servant.py", check=True).stdout.split()[0]
     argv = ["nsenter", "-t", there, "-n", "python3", "-S", "-c", FORGE, outsider.addr, port, outsider.home, taken, free]
     forger = lab.spawn("n2", [*map(str, argv)], uid=0)
-    lab.wait_for(lambda: lab.output("n2", forger), what="all is said")
+    lab.wait_for(lambda: "\n" in lab.output("n2", forger), what="all is said")
     assert lab.output("n2", forger) == "said\n"
     at_home.do("t.listen()")
     assert listener.communicate()[0] == f"{f'{outsider.home} {free}'.encode()}\n"
