@@ -48,7 +48,7 @@ def sweep() -> list[str]:
     """Remove all leftovers, and return their names. Blocks, usually for milliseconds."""
     removed = []
     for d in workdir.existing():
-        if workdir.is_abandoned(d):
+        if workdir.has_dead_owner(d) or (workdir.is_ownerless(d) and not _has_guest(d)):
             _drop(d)
             removed.append(d.name)
     for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
@@ -78,6 +78,14 @@ def sweep() -> list[str]:
 def _stale_conversions() -> list[Path]:
     """Return the conversion journals of processes that have exited. One remains if its agent or keeper is killed during the conversion."""
     return [f for f in paths.CONVERSIONS.glob("*") if f.stem.isdigit() and procfs.state(int(f.stem)) in (None, "Z")]
+
+
+def _has_guest(d: Path) -> bool:
+    """Return whether the cell of the work directory ``d`` has processes. A cleaner of temporary files may delete its owner file."""
+    try:
+        return CellGroup(_root() / f"{paths.CELL_GROUP}{d.name.removesuffix('.destination')}").populated()
+    except FileNotFoundError:
+        return False
 
 
 def _drop(d: Path) -> None:

@@ -26,7 +26,7 @@ MARGIN = 64 << 20
 """Headroom in bytes for everything that CRIU writes other than pages, including ghost files."""
 _OWNER = "owner"
 _OWNERLESS_S = 30.0
-"""Seconds after which an unchanged directory that names no owner counts as abandoned."""
+"""Seconds after which an unchanged directory that names no owner is no longer being created or removed."""
 
 
 def make(mid: str, side: str, need: int) -> Path:
@@ -91,18 +91,24 @@ def _create(d: Path) -> Path:
     return d
 
 
-def is_abandoned(d: Path) -> bool:
-    """Return whether the process that created the work directory ``d`` has exited.
-
-    The directory names no owner while it is being created or removed. That lasts if the process is killed then, or if CRIU is still
-    writing, so that the removal is incomplete.
-    """
+def has_dead_owner(d: Path) -> bool:
+    """Return whether the work directory ``d`` names the process that created it, and that has exited."""
     try:
         pid, start, boot = (d / _OWNER).read_text().split()
-        return not pidfd.still(ProcessId(int(pid), int(start), boot))
-    except (FileNotFoundError, ValueError):
-        with contextlib.suppress(FileNotFoundError):
-            return time.time() - d.stat().st_mtime > _OWNERLESS_S
+    except (OSError, ValueError):
         return False
-    except OSError:  # such as EMFILE, which says nothing about the owner
-        return False
+    return not pidfd.still(ProcessId(int(pid), int(start), boot))
+
+
+def is_ownerless(d: Path) -> bool:
+    """Return whether the work directory ``d`` has named no owner for long.
+
+    It names none while it is being created or removed. That lasts if its process is killed then, or if CRIU is still writing, so that
+    the removal is incomplete.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        if (d / _OWNER).stat().st_size:
+            return False
+    with contextlib.suppress(FileNotFoundError):
+        return time.time() - d.stat().st_mtime > _OWNERLESS_S
+    return False

@@ -191,6 +191,18 @@ def test_a_work_directory_that_names_no_owner(lab: LabUnderTest, owner: str) -> 
     nothing_left(lab)
 
 
+@pytest.mark.thorough
+def test_a_guest_outlives_the_owner_file_of_its_work_directory(lab: LabUnderTest, job: Job) -> None:
+    """A cleaner of temporary files may delete that."""
+    job.move("n2")
+    lab.run("n2", "cd /run/mig/work/*.destination && rm owner && touch -d '-1 min' .", check=True)
+    for marker in ("/run/mig/work/first.source", "/run/mig/work/second.source"):  # after the second, a whole sweep has seen it
+        lab.run("n2", f"mkdir {marker} && echo 99999 1 x > {marker}/owner", check=True)
+        lab.wait_for(lambda marker=marker: not lab.path("n2", marker).exists(), "omdiscd has swept")
+    job.runs_once("n2")
+    job.end()
+
+
 def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Faults) -> None:
     """A deleted file that has another name gets one more for the restore, which it loses when there will be none."""
     with servant(lab) as s:
