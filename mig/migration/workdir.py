@@ -106,9 +106,10 @@ def is_ownerless(d: Path) -> bool:
     It names none while it is being created or removed. That lasts if its process is killed then, or if CRIU is still writing, so that
     the removal is incomplete.
     """
-    with contextlib.suppress(FileNotFoundError):
-        if (d / _OWNER).stat().st_size:
-            return False
-    with contextlib.suppress(FileNotFoundError):
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            if (d / _OWNER).stat().st_size:
+                return False
         return time.time() - d.stat().st_mtime > _OWNERLESS_S
-    return False
+    except OSError:  # it is gone, or is no directory
+        return False
