@@ -6,6 +6,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import sys
 import termios
 from struct import Struct
 from typing import NamedTuple
@@ -18,6 +19,7 @@ IN_CLOSE_NOWRITE, IN_MOVE_SELF, IN_ALL_EVENTS = 0x10, 0x800, 0xFFF
 IN_ONLYDIR, IN_EXCL_UNLINK, IN_MASK_ADD, IN_ONESHOT = 0x1000000, 0x4000000, 0x20000000, 0x80000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
+_BUFFER, _LONGEST = 65536, _EVENT.size + 256
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -48,14 +50,15 @@ class Watcher:
             oserror("inotify_add_watch", path)
         return watch
 
-    def pending(self) -> bool:
-        """Return whether events are queued."""
-        return fcntl.ioctl(self.fd, termios.FIONREAD, b"\0\0\0\0") != b"\0\0\0\0"
+    def pending(self) -> int:
+        """Return how many calls of :meth:`read` are sure to get all events that are queued now."""
+        size = int.from_bytes(fcntl.ioctl(self.fd, termios.FIONREAD, b"\0\0\0\0"), sys.byteorder)
+        return -(-size // (_BUFFER - _LONGEST))
 
     def read(self) -> list[Event]:
         """Return the queued events without blocking."""
         try:
-            data = os.read(self.fd, 65536)
+            data = os.read(self.fd, _BUFFER)
         except BlockingIOError:
             return []
         out, at = [], 0

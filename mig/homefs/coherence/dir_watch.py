@@ -117,22 +117,31 @@ class DirectoryWatcher:
         return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
 
     def catch_up(self) -> None:
-        """Process all pending events and send their invalidations, without waiting for acknowledgement."""
+        """Process the events that are pending now and send their invalidations, without waiting for acknowledgement.
+
+        The queue need not be empty afterwards: a program at home may write faster than its events are processed.
+        """
         if self._watcher is None:
             return
         with self._lock:  # also waits for a thread that has read events and not sent their invalidations yet
             if self._mounted.poll(0):  # inotify reports nothing for a mount point
                 for mount in self._mounts():
                     mount.send_invalidations(mount.all_stale())
-            while self._watcher.pending():
-                if not self._is_dirty:
-                    self._is_dirty = True
-                    os.eventfd_write(self.dirty, 1)
-                mounts = list(self._mounts())
-                for mount, stale in zip(mounts, self._invalidations(mounts, self._watcher.read()), strict=True):
-                    if stale:
-                        mount.send_invalidations(dict.fromkeys(stale))
-                self.batches += 1
+            if self._process_pending(self._watcher):
+                self._process_pending(self._watcher)  # the ends of the watches that those events have removed
+
+    def _process_pending(self, watcher: inotify.Watcher) -> bool:
+        """Return whether there were events.  Needs the lock."""
+        for _ in range(reads := watcher.pending()):
+            if not self._is_dirty:
+                self._is_dirty = True
+                os.eventfd_write(self.dirty, 1)
+            mounts = list(self._mounts())
+            for mount, stale in zip(mounts, self._invalidations(mounts, watcher.read()), strict=True):
+                if stale:
+                    mount.send_invalidations(dict.fromkeys(stale))
+            self.batches += 1
+        return reads > 0
 
     def _invalidations(self, mounts: list[WatchedMount], events: list[inotify.Event]) -> list[list[bytes]]:
         """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""

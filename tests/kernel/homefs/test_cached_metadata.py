@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("relay_build")]
 
@@ -257,3 +258,29 @@ def _inotify_infos(pid: int) -> list[Path]:
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile
             found += [Path(f"/proc/{pid}/fdinfo/{link.name}")] * (os.readlink(link) == "anon_inode:inotify")
     return found
+
+
+_FLOOD = """
+import os
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.kernel import syscalls
+def invalidations(self, mounts, events, inner=DirectoryWatcher._invalidations):
+    with syscalls.as_root():
+        if os.path.exists({link!r}): os.utime({link!r})
+    return inner(self, mounts, events)
+DirectoryWatcher._invalidations = invalidations
+"""
+"""A change with which the target of ``link`` changes again whenever the server has read its events, as that of a fast writer does."""
+
+
+def test_a_writer_at_home_that_outpaces_the_server_does_not_stall_the_guest(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _FLOOD.format(link=str(link := tmp_path / "link")), writes_behind=True) as guest:
+        assert guest.ask("read('result')") == "ENOENT"
+        link.symlink_to(f"{guest.home.here}/busy")
+        with ThreadPoolExecutor(1) as thread:
+            try:
+                (guest.here / "busy").touch()
+                (guest.here / "result").write_text("done")
+                assert thread.submit(guest.ask, "os.mkdir('d') or read('result')").result(PATIENCE) == "done"
+            finally:
+                link.unlink()
