@@ -5,6 +5,7 @@ Directory offsets are those of home's kernel, so a guest that moves while it rea
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 from collections.abc import Collection, Iterator
@@ -42,6 +43,24 @@ def read(fd: int, position: int, hidden: Collection[bytes], buffer_size: int) ->
             if name not in hidden:
                 yield DirEntry(name, kind, ino, following)
             at += length
+
+
+@contextlib.contextmanager
+def unnoticed(directory: int) -> Iterator[Iterator[os.DirEntry[str]]]:
+    """List the ``O_PATH`` descriptor ``directory`` without updating its atime.  Raises ``OSError`` without permission."""
+    path = f"/proc/self/fd/{directory}"
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOATIME | os.O_CLOEXEC)
+    except PermissionError:  # O_NOATIME is for the owner
+        syscalls.access(path, os.R_OK | os.X_OK)
+        with syscalls.as_root():
+            fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOATIME | os.O_CLOEXEC)
+    try:
+        os.stat(".", dir_fd=fd)  # needs search permission, without which a lookup gets EACCES
+        with os.scandir(fd) as entries:
+            yield entries
+    finally:
+        os.close(fd)
 
 
 def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> bytes:

@@ -5,7 +5,7 @@
  * becomes a negative dentry only if home has leased its directory (mig/homefs/coherence/negative_entries.py).
  *
  * A directory's listing (mig/homefs/coherence/listings.py) shows that all other names are missing. It outlasts the guest's own changes: a
- * name is added when the request that makes it is sent, and removed when its UNLINK or RMDIR has succeeded.
+ * name is added when the request that makes it is sent, and removed when its UNLINK, RMDIR or RENAME has succeeded.
  *
  * Each node has a generation. The notification pump raises it in shared memory for each invalidation from home, and this file does so
  * for each request that may change the node. A reply is valid while the generation is what it was when its request was sent.
@@ -38,7 +38,7 @@ struct entry {
 	struct entry *next;       /* while it waits */
 	struct fuse_in_header in;
 	uint64_t changes[2];      /* the nodes that the request may change; if there is one, it is not cached */
-	uint64_t key, serial;     /* UNLINK, RMDIR: the name, and the listing that had it; READDIR: key is the handle */
+	uint64_t key, serial;     /* UNLINK, RMDIR, RENAME: the old name, and the listing that had it; READDIR: key is the handle */
 	uint32_t generation, total, open_flags;
 	long sent_at;
 	int is_cacheable;         /* only then it has a body */
@@ -145,6 +145,11 @@ static struct entry **slot(struct cache *k, const struct fuse_in_header *in, con
 
 /* -- listings ----------------------------------------------------------------------------------------------------------------- */
 
+static int renames(uint32_t opcode)
+{
+	return opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
+}
+
 static struct listing *listing_of(struct cache *k, uint64_t node)
 {
 	return node && k->listings[node % LISTINGS].node == node ? &k->listings[node % LISTINGS] : NULL;
@@ -170,7 +175,7 @@ static struct listing *begin_listing(struct cache *k, const struct entry *e, uin
 /* Add the name that a request makes to its directory's listing, or drop the listing of a directory whose permissions may change. */
 static void update_listing(struct cache *k, const struct fuse_in_header *in, const unsigned char *body, size_t size, uint64_t first)
 {
-	int is_rename = in->opcode == FUSE_RENAME || in->opcode == FUSE_RENAME2;
+	int is_rename = renames(in->opcode);
 	struct listing *l = listing_of(k, is_rename ? first : in->nodeid);
 	size_t at;
 	if (!l)
@@ -200,7 +205,7 @@ static void accept_listing(struct cache *k, const struct entry *e, int error, in
 		l = begin_listing(k, e, made);
 		if (e->total != cache_all_invalidations(k)) /* one for the new node may have overtaken this reply */
 			listing_clear(l);
-	} else if ((e->in.opcode == FUSE_UNLINK || e->in.opcode == FUSE_RMDIR) && !error && l && l->serial == e->serial) {
+	} else if (!error && l && l->serial == e->serial && (is_marked || !renames(e->in.opcode))) {
 		listing_remove(l, e->key);
 	}
 }
@@ -389,17 +394,18 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 		k->generations[changes[i] % GENERATIONS]++;
 	if (changes[0])
 		update_listing(k, &in, body, size, first);
-	struct listing *unlinks = in.opcode == FUSE_UNLINK || in.opcode == FUSE_RMDIR ? listing_of(k, in.nodeid) : NULL;
+	size_t old_at = in.opcode == FUSE_RENAME ? sizeof(struct fuse_rename_in) : in.opcode == FUSE_RENAME2 ? sizeof(struct fuse_rename2_in) : 0;
+	struct listing *unlinks = (in.opcode == FUSE_UNLINK || in.opcode == FUSE_RMDIR || old_at) && old_at < size ? listing_of(k, in.nodeid) : NULL;
 	if (cacheable || changes[0] || unlinks || is_readdir || in.opcode == FUSE_LOOKUP) {
 		struct entry *e = malloc(sizeof *e + (cacheable ? size : 0));
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */
-		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body, size) : first, unlinks ? unlinks->serial : 0,
-				    cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0, 0, k->shared->total};
+		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body + old_at, size - old_at) : first,
+				    unlinks ? unlinks->serial : 0, cache_generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable, 0, 0, k->shared->total};
 		memcpy(e->body, body, cacheable ? size : 0);
 		k->waiting = e;
 	}
-	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
+	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || ((in.opcode == FUSE_MKDIR || old_at) && in.uid);
 	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE | WANTS_LEASE : 0) | (lists ? WANTS_LISTING : 0));
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
 		if ((!o->pinned && o->in.nodeid == in.nodeid && !releases(in.opcode)) || (in.opcode == FUSE_OPENDIR && !in.uid))

@@ -3,8 +3,8 @@
 The kernel looks up each name before it creates it, and programs search directories for names that are not there.  A directory that the
 guest has just made has an empty listing.  Any other gets one after a few misses, with the reply to the next.
 
-Home and the relay both add the names that the guest makes, and remove those that it unlinks.  The relay's copy never has fewer names than
-home's.  Home revokes it when a name appears that is not in its own.
+Home and the relay both add the names that the guest makes, and remove those that it unlinks or renames.  The relay's copy never has fewer
+names than home's.  Home revokes it when a name appears that is not in its own.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 
+from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -24,7 +25,6 @@ from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.node import Node
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, MissingName, Request
-from mig.kernel import syscalls
 
 MAX_DIRECTORIES = 1024
 MAX_NAMES = 1 << 16
@@ -37,6 +37,7 @@ NAMES_PER_MISS = 512
 """A listing that the relay has lost is sent again at the next miss, and one miss later for each so many names."""
 BUSY_S = 2.0
 """Seconds for which a directory is not listed after home has added a name to it, or after it has turned out too large."""
+_NO_REPLACE = 1  # RENAME_NOREPLACE
 _NAME_AT = {p.CREATE: p.CREATE_IN.size, p.MKDIR: p.MKDIR_IN.size, p.MKNOD: p.MKNOD_IN.size, p.SYMLINK: 0, p.LINK: p.U64.size}
 
 
@@ -44,7 +45,7 @@ _NAME_AT = {p.CREATE: p.CREATE_IN.size, p.MKDIR: p.MKDIR_IN.size, p.MKNOD: p.MKN
 class _Listing:
     names: set[bytes] = field(default_factory=set)
     is_complete: bool = False
-    leaving: bytes = b""  # the guest is unlinking it: if it appears now, that is home's doing
+    leaving: bytes = b""  # the guest is removing it: if it appears now, that is home's doing
 
 
 class ListingLayer:
@@ -181,13 +182,24 @@ class ListingLayer:
         return inner(r)
 
     def _rename(self, inner: Do, names_at: int, r: Request) -> bytes | int | Deferred:
-        self._add(p.U64.unpack_from(r.body)[0], p.name_at(r.body, names_at + len(p.name_at(r.body, names_at)) + 1))
-        return inner(r)
+        """Add the new name and remove the old one.  That may remain, as after an exchange, so a mark tells the relay that it is gone."""
+        target, new = p.U64.unpack_from(r.body)[0], p.name_at(r.body, names_at + len(old := p.name_at(r.body, names_at)) + 1)
+        self._add(target, new)
+        flags = p.U32.unpack_from(r.body, p.U64.size)[0] if names_at > p.U64.size else 0
+        if r.node not in self._listings or flags & ~_NO_REPLACE or (target, new) == (r.node, old):
+            return inner(r)
+        reply = self._remove(inner, r, old)
+        if r.cache & p.WANTS_LISTING and _is_missing(self._o.nodes.get(r.node), old):  # it stays if both names are links to one file
+            r.unique |= p.CACHEABLE
+        return reply
 
     def _unlink(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        return self._remove(inner, r, p.name_at(r.body))
+
+    def _remove(self, inner: Do, r: Request, name: bytes) -> bytes | int | Deferred:
         if (listing := self._listings.get(r.node)) is None:
             return inner(r)
-        listing.leaving = name = p.name_at(r.body)
+        listing.leaving = name
         try:
             reply = inner(r)
             with self._lock:
@@ -204,22 +216,19 @@ class ListingLayer:
         return inner(r)
 
 
+def _is_missing(directory: Node, name: bytes) -> bool:
+    try:
+        os.stat(name, dir_fd=directory.fd, follow_symlinks=False)
+    except OSError as e:
+        return isinstance(e, FileNotFoundError)
+    return False
+
+
 def _read(directory: int) -> list[bytes] | None:
     """Return the names in ``directory``, or None if they are too many, not all ASCII, or not readable with the thread's credentials."""
-    path = f"/proc/self/fd/{directory}"
     try:
-        try:
-            fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOATIME | os.O_CLOEXEC)
-        except PermissionError:  # O_NOATIME is for the owner
-            syscalls.access(path, os.R_OK | os.X_OK)
-            with syscalls.as_root():
-                fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOATIME | os.O_CLOEXEC)
-        try:
-            os.stat(".", dir_fd=fd)  # needs search permission, without which a lookup gets EACCES
-            with os.scandir(fd) as entries:
-                names = [entry.name.encode("ascii") for entry in itertools.islice(entries, p.MAX_LISTED)]
-        finally:
-            os.close(fd)
+        with directories.unnoticed(directory) as entries:
+            names = [entry.name.encode("ascii") for entry in itertools.islice(entries, p.MAX_LISTED)]
     except (OSError, UnicodeError):
         return None
     return names if len(names) < p.MAX_LISTED else None

@@ -128,3 +128,24 @@ def test_listings_end_once_lookups_are_logged(guest: RelayedGuest) -> None:
     until(lambda: is_listed(guest, "d"))
     guest.home.ask("track files", removed=[b"/tmp/removed-by-a-boot"])
     assert not is_listed(guest, "d")
+
+
+@both_builds
+def test_the_old_name_of_a_rename_is_missing_without_a_lookup(guest: RelayedGuest) -> None:
+    def lookups() -> int:
+        guest.do(f"os.mkdir(d := 'd{next(_UNUSED)}')")
+        guest.do("for i in range(20): os.mknod(f'{d}/{i}'); os.rename(f'{d}/{i}', f'{d}/new {i}')")
+        guest.home.requests()
+        assert not guest.ask("any([os.path.lexists(f'{d}/{i}') for i in range(20)])")
+        return guest.home.requests()[p.LOOKUP]
+
+    until(lambda: lookups() < 10)
+
+
+def test_the_old_name_of_an_exchange_stays(guest: RelayedGuest) -> None:
+    guest.do("""
+        from mig.kernel import syscalls
+        os.mkdir("d"); os.mknod("d/a"); os.mkdir("d/b")
+        syscalls.renameat2(here := os.open("d", os.O_PATH), b"a", here, b"b", 2)
+    """)
+    assert guest.ask("fails(os.mknod, 'd/a'), os.path.isdir('d/a')") == ["EEXIST", True]
