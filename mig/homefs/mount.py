@@ -21,6 +21,7 @@ from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.file_readahead import FileReadaheadLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
@@ -158,6 +159,10 @@ class Mount:
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
         self._prefetch = PrefetchLayer(self.operations, self._host_cache, partial(self._may_prefetch, server))
+        self._readahead = FileReadaheadLayer(
+            self.operations, server.sharing, server.changes, self.send_invalidations,
+            lambda: self._host_cache.opens_ahead and self._may_prefetch(server), lambda: not (self._lags() or self.renames.are_pending),
+        )  # fmt: skip
         self._listener, self._ask_caller = server.listener, server.ask_caller
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
@@ -219,7 +224,7 @@ class Mount:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
-        self.operations.table = self._prefetch.wrap(self.operations.table)
+        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:
         """Return whether requests may come ahead of the guest."""

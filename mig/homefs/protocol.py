@@ -102,6 +102,8 @@ ONLY_MAPPED = os.O_RDONLY | os.O_APPEND | os.O_DSYNC
 """A meaningless combination of open(2) flags by which a cell signals that the guest only maps this file and gets no descriptor."""
 ONLY_FLUSHED = os.O_RDONLY | os.O_APPEND | os.O_NOATIME
 """A combination of open(2) flags by which the keeper signals that it opens a file only to flush it (:mod:`mig.cell.write_back`)."""
+PLAIN_READ = 0o100000 | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+"""The flags of OPEN that ask for nothing but reading.  The first is the kernel's O_LARGEFILE."""
 FMODE_EXEC = 0x20  # in the flags of OPEN: the kernel opens a program to execute it
 FSYNC_FDATASYNC = 1 << 0
 LK_FLOCK = 1 << 0
@@ -144,6 +146,7 @@ WANTS_DELEGATION, IS_ANSWERED = 4, 8  # in the padding of IN_HEADER; a request t
 DELEGATED = 1 << 61  # in the unique number of a reply
 WANTS_ATTRIBUTES, HAS_ATTRIBUTES = 32, 1 << 59  # likewise; such a reply ends with a struct fuse_attr_out (mig/relay/attributes.c)
 WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to READDIR (mig/relay/early_readdir.c)
+WANTS_FILES, HAS_FILES = 2048, 1 << 55  # of a LOOKUP or OPEN, whose reply then ends with further ones (mig/relay/file_readahead.c)
 SYNC = 4097
 """The opcode whose empty reply confirms all earlier requests of its connection."""
 SYNC_NUMBER = 1 << 60

@@ -24,10 +24,9 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { SYNC = 4097, RETURN_LOCKS = 4098 };
-enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024 }; /* see fuse_add_flag */
+enum { WANTS_DELEGATION = 4, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024, WANTS_FILES = 2048 }; /* see fuse_add_flag */
 enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
-#define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
 #define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
 enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192 };
@@ -105,6 +104,11 @@ static unsigned char *append(struct conn *c, const void *data, size_t n)
 	due_at = queued_at + LINGER_MS;
 	sender = c, last_write = NULL, queue.to += n;
 	return memcpy(queue.data + queue.to - n, data, n);
+}
+
+void behind_queue(struct conn *c, const void *request, size_t n)
+{
+	append(c, request, n);
 }
 
 static void append_header(struct conn *c, uint32_t opcode, uint64_t unique)
@@ -320,6 +324,22 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 		fuse_add_flag(message, WANTS_DELEGATION);
 }
 
+/* Answer the request that was just recorded if home has executed it ahead. Else let home attach the answers to those that will follow. */
+static int read_ahead(struct conn *c, const struct fuse_in_header *in, unsigned char *message)
+{
+	if ((in->opcode != FUSE_LOOKUP && in->opcode != FUSE_OPEN) || !in->uid || in->unique & PREFETCH_NUMBER)
+		return 0;
+	struct answer *a = file_readahead_take(mount, in, message + sizeof *in, epoch);
+	if (a) {
+		requests->confirms = 0; /* it does not follow the queue */
+		file_readahead_deliver(c, a, in->unique);
+	} else if (!behind_is_changing()) {
+		file_readahead_ask(mount, in, epoch);
+		fuse_add_flag(message, WANTS_FILES);
+	}
+	return a != NULL;
+}
+
 size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 {
 	struct fuse_in_header in;
@@ -331,12 +351,14 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_lock = in.opcode == FUSE_SETLK || in.opcode == FUSE_SETLKW;
 	has_locks |= is_lock, was_locked[in.nodeid % NODES] |= is_lock;
 	locks_expire();
+	if (!fuse_only_reads(in.opcode, b.open.flags))
+		file_readahead_change(&in, b.handle);
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);
 	int is_answered = answer(c, &in, &b, message);
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
-	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags))
+	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags) && in.opcode != FUSE_COPY_FILE_RANGE) /* that was refused */
 		attributes_forget(&in, b.handle);
 	if (is_answered) {
 		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
@@ -352,6 +374,9 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
+	if (!has_pins && read_ahead(c, &in, message))
+		return 0;
+	file_readahead_expire(c, epoch);
 	if (!fuse_is_quick(in.opcode, b.open.flags) || has_pins) /* else its reply replaces that of a SYNC */
 		flush();
 	if (!queue.to)
@@ -450,9 +475,10 @@ int behind_timeout(const struct conn *c)
 	locks_expire();
 	if (is_due || may_return_locks(c))
 		return 0;
-	if (!queue.to && !locks_held_until())
+	long until = queue.to ? due_at : locks_held_until(), unused_at = file_readahead_due(epoch);
+	if (!until && !unused_at)
 		return -1;
-	long left = (queue.to ? due_at : locks_held_until()) - now_ms();
+	long left = (!until || (unused_at && unused_at < until) ? unused_at : until) - now_ms();
 	return left > 0 ? left : 0;
 }
 
@@ -460,6 +486,7 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 {
 	if (behind_timeout(c))
 		return 0;
+	file_readahead_expire(c, epoch);
 	if (may_return_locks(c))
 		append_header(c, RETURN_LOCKS, locks_return());
 	if (!is_due)

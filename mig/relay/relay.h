@@ -153,6 +153,9 @@ int behind_timeout(const struct conn *c);                                /* as c
 size_t behind_overdue(struct conn *c, unsigned char *to, size_t room);   /* as cache_overdue, but the last message may be incomplete */
 void behind_output(struct conn *c);        /* data or EOF was just read from the owner */
 
+/* file_readahead.c */
+size_t file_readahead_reply(const struct conn *c, unsigned char *message, size_t n); /* takes the attached answers; returns the new length */
+
 /* prefetch.c */
 size_t prefetch_request(struct conn *c, unsigned char *message, size_t n); /* as behind_request, which it calls */
 size_t prefetch_reply(struct conn *c, unsigned char *message, size_t n);   /* as behind_reply, which it calls */

@@ -168,7 +168,7 @@ static int answer_fuse(struct conn *c)
 		}
 		if (b->to - b->from < length)
 			break;
-		size_t for_kernel = prefetch_reply(c, b->data + b->from, length);
+		size_t for_kernel = prefetch_reply(c, b->data + b->from, file_readahead_reply(c, b->data + b->from, length));
 		if (for_kernel)
 			release_order_reply(b->data + b->from);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */

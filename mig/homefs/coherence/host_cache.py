@@ -57,7 +57,6 @@ BUSY_S = 2.0
 _RELEASED = 1024
 """Number of released local handles that are remembered, because a PIN on the other connection may arrive after the RELEASE."""
 _CREATING = (p.CREATE, p.MKDIR, p.MKNOD, p.SYMLINK, p.LINK)
-_PLAIN = 0o100000 | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC  # the first is the kernel's O_LARGEFILE
 _REPEATABLE = p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH
 
 
@@ -328,7 +327,7 @@ class HostCacheLayer:
     def open_ahead(self, r: Request) -> bytes | None:
         """Let the host repeat an OPEN that the guest has not made yet, if its pages of the file are still valid.  Else return None."""
         node, (flags, _) = self._o.nodes.own(r.node), p.OPEN_IN.unpack_from(r.body)
-        if flags & ~_PLAIN or node.handles or node.version is None or not node.has_version(node.version):
+        if flags & ~p.PLAIN_READ or node.handles or node.version is None or not node.has_version(node.version):
             return None
         if not self.opens_ahead or not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
             return None

@@ -26,7 +26,7 @@ _MAX_DEPTH = 8
 
 
 class PrefetchLayer:
-    """The outermost layer of a mount's dispatch table.  ``is_allowed`` tells whether the host may prefetch now."""
+    """The layer of a mount's dispatch table that serves prefetches.  ``is_allowed`` tells whether the host may prefetch now."""
 
     def __init__(self, operations: Operations, host_cache: HostCacheLayer, is_allowed: Callable[[], bool]) -> None:
         self._o, self._host_cache, self._is_allowed = operations, host_cache, is_allowed
