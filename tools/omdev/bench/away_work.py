@@ -48,10 +48,11 @@ class Size(NamedTuple):
     lines: int
     commits: int
     mib: int
+    files: int
     trees: int = 1
 
 
-SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4)}
+SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256, 1000), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4, 20)}
 
 _CXX = """#include <algorithm>
 #include <iostream>
@@ -90,6 +91,7 @@ def kinds(size: Size) -> dict[str, str]:
         f"{size.commits} commits of SQLite": f"rm -f db; /usr/bin/python3 -c '{_SQLITE}' {size.commits}",
         f"copy {size.mib} MiB": "cat large > large2; rm large2",
         f"{2 * size.mib} MiB into a pipe": f"head -c {2 * size.mib}M /dev/zero",
+        f"read {size.files:,} small files": "cksum samples/* > sums",
     }
 
 
@@ -128,6 +130,9 @@ def _prepare_kinds(size: Size) -> None:
     subprocess.run(["tar", "-C", "/usr/include", "-cf", "tree.tar", size.tree], check=True)
     for n in range(1, size.trees):
         subprocess.run(["tar", "-C", "/usr/include", "-rf", "tree.tar", f"--transform=s/[.]h$/{n}.h/", size.tree], check=True)
+    Path("samples").mkdir()
+    for i in range(size.files):
+        Path(f"samples/{i:05}.dat").write_bytes(os.urandom(8000))
     subprocess.run(f"head -c {size.mib}M /dev/urandom > large", shell=True, check=True)
 
 
@@ -177,7 +182,8 @@ def measure_crowd(size: Size) -> Times:
 
 def measure_growth(size: Size, host: str) -> Times:
     """Measure :data:`GROWTH` for each workload that has a size. ``host`` is the address of n2."""
-    tenfold = size._replace(sources=10 * size.sources, lines=10 * size.lines, commits=10 * size.commits, mib=10 * size.mib, trees=10)
+    scaled = ("sources", "lines", "commits", "mib", "files", "trees")
+    tenfold = Size(**size._asdict() | {name: 10 * getattr(size, name) for name in scaled})
     found: Times = {title: {} for title in list(kinds(size))[3:]}
     for amount, (seconds, memory) in ((size, GROWTH[::2]), (tenfold, GROWTH[1::2])):
         with tempfile.TemporaryDirectory(dir=DATA) as directory, contextlib.chdir(directory):
