@@ -60,5 +60,10 @@ def _write(fd: int, what: str, lines: list[str]) -> list[str]:
     for i, line in enumerate(lines):
         if not writable.poll(0):
             return lines[i:]
-        write_all(fd, f"mosrun: {what}: {line}".encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")
+        write_all(fd, format_line(what, line))
     return []
+
+
+def format_line(what: str, text: str) -> bytes:
+    """Return the line that warns the user of the job ``what``. It fits in one atomic write to a pipe."""
+    return f"mosrun: {what}: {text}".encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n"

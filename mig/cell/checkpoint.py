@@ -154,7 +154,7 @@ class CheckpointSource(HostSource):
     async def send(self) -> int:
         """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""
         self.bytes += await self.dest.ship(
-            self.img, rest=self.rest, settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
+            self.img, rest=self.carried(), settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
             lacking=self.carrier.lacking(), sockets=self._sockets,
         )  # fmt: skip
         await self.dest.ready()

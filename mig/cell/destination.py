@@ -26,6 +26,7 @@ from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
 from mig.cell.namespaces import launch
 from mig.cell.namespaces.ipc import IpcPlaceholders
+from mig.cell.older_home import OlderHome, take_carried
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources import databases
 from mig.cell.resources.network import CellNetwork
@@ -88,6 +89,8 @@ class DestinationKeeper(KeeperBase):
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
+        name = f"{self.facts.comm} ({self.row.pid})"
+        self.older_home = None if request.children else OlderHome(name, has_checkpoints=bool(request.saves))
         self.buffers = ReceiveBuffers(lambda: self.guest.pids(), lambda text: self.network.warn(text), lambda: self.prepared.cell.init_pid)
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
@@ -292,6 +295,8 @@ class DestinationKeeper(KeeperBase):
         if bind and self.request.syncs_output:
             self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
+        if self.older_home is not None:
+            await self.older_home.stderr.open(self.proxies, self.facts.pid, self.guest.pid, self._on_stderr_closed)
         if (word := await wire.arecv(self.conn)).get("op") == Fill.op:
             word = await self._fill()
         go = self._expect(word, Go)
@@ -343,6 +348,7 @@ class DestinationKeeper(KeeperBase):
             self.prepared.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
         await reach(Fault.BEFORE_RESTORE)
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
+        self.notices += take_carried(rest)
         self.settings = Settings.from_wire(head.settings)
         if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
             images.no_huge_pages(self.work / "img")
@@ -370,6 +376,10 @@ class DestinationKeeper(KeeperBase):
 
     def _must_hurry(self) -> bool:
         """Return whether a move, checkpoint, freeze or stop waits for the guest."""
+        raise NotImplementedError
+
+    def _on_stderr_closed(self) -> None:
+        """Handle the close of the standard error of a guest that has an older home."""
         raise NotImplementedError
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
@@ -501,6 +511,8 @@ class DestinationKeeper(KeeperBase):
         """Release everything except the journal."""
         self.semaphores.close()
         self.proxies.close()
+        if self.older_home is not None:
+            self.older_home.stderr.close()
         if self.positions is not None:
             self.positions.close()
         self.tracers.close()

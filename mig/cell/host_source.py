@@ -20,6 +20,7 @@ from mig import logs, timeouts
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
+from mig.cell.older_home import OlderHome
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
@@ -47,7 +48,7 @@ from mig.messages.migration import HomesPart
 from mig.migration import home_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
-from mig.migration.peer import DATAGRAMS, Destination
+from mig.migration.peer import DATAGRAMS, NOTICES, Destination
 from mig.migration.runner import describe
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
@@ -84,6 +85,7 @@ class Host(Protocol):
     tracers: Tracers
     children: ProcessReporter
     buffers: ReceiveBuffers
+    older_home: OlderHome | None
     held: bool
     """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
 
@@ -96,6 +98,7 @@ class Host(Protocol):
     def uses(self) -> dict[int, Abilities]: ...
     def used(self) -> str: ...
     def refreeze_if_needed(self) -> None: ...
+    async def send_warnings(self) -> None: ...
     async def tell_agent(self, m: Message) -> None: ...
     async def ask_agent(self, question: Message, answer: type[M]) -> M: ...
 
@@ -234,6 +237,10 @@ class HostSource(SourceBase):
                 await self._flush_tunnel()
                 if self.inet:
                     self.keeper.buffers.before_dump(self.inet)
+            case Step.DUMP if self.keeper.older_home is not None:
+                await self._let_finish()
+                await self._hand_over_warnings(self.keeper.older_home)  # first, because writing to a file changes its offset
+                await self._dump()
             case Step.DUMP:
                 await all_of(self._dump(), self._let_finish())
             case Step.DRAIN:
@@ -253,7 +260,7 @@ class HostSource(SourceBase):
             case Step.SHIP:
                 if self.names and self.keeps:
                     self.kept = (await self.keeper.ask_agent(home.KeepNames(names=self.names), home.NamesKept)).count
-                await self.ship(self.rest)
+                await self.ship(self.carried())
             case Step.RESTORE:
                 await self.dest.ready()
             case Step.FILL:
@@ -262,6 +269,19 @@ class HostSource(SourceBase):
                 self.verify()
                 if self._knows and (renamed := await self._replaced() - self.misnamed):
                     raise _renamed_error(renamed)
+
+    async def _hand_over_warnings(self, older: OlderHome) -> None:
+        """Collect the frozen guest's warnings for :meth:`carried`, and print them now if a later keeper may be unable to."""
+        await self.keeper.send_warnings()
+        older.has_checkpoints |= bool(self.request.get("saves")) or not self.leaves
+        if self.store or not self.leaves or self.dest.restores < NOTICES:  # the first two are bound for home
+            await older.print_early(self.dest.node.name)
+        elif older.stderr.is_closing:
+            await older.print_early()
+
+    def carried(self) -> dict[int, bytes]:
+        """Return the guest's unread input, and the notices that an older home has ignored."""
+        return self.rest | (self.keeper.older_home.carried() if self.keeper.older_home is not None else {})
 
     async def _replaced(self) -> set[str]:
         """Return the paths that the restored copy resolved to other files than the guest had open. Empty if home does not reply in time."""

@@ -254,7 +254,7 @@ class Keeper(RunningKeeper):
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
-            await self._send_warnings()  # the checkpoint keeps them
+            await self.send_warnings()  # the checkpoint keeps them
             self._prepare_dump(order)
             await self.tell_agent(await checkpoint.take(self, order))
             self._check_parent()
@@ -287,10 +287,10 @@ class Keeper(RunningKeeper):
         finally:
             self._moving = None
         self.committed = result.outcome is Outcome.ARRIVED
-        await self._send_warnings()
+        await self.send_warnings()
         await self.relatives.flush()
         await source.settled(result.outcome)
-        await self._send_warnings()
+        await self.send_warnings()
         if result.outcome is not Outcome.ARRIVED:
             await source.close()
             self.row.state = "running"

@@ -179,9 +179,6 @@ class KeeperBase:
     async def tell_agent(self, m: Message) -> None:
         """Send one message to the home agent. A lost agent is detected by the reading task, not here."""
         await self.agent.tell(m)
-        if isinstance(m, home.Notice) and not self.request.children:  # an older home ignores notices
-            about = {"t": time.time(), "kind": m.kind, "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
-            await self.watchers.event(**about, outcome="warning", reason=m.text)
 
     async def ask_agent(self, question: Message, answer: type[M]) -> M:
         """Send a request to the home agent and wait for its reply."""

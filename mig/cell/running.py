@@ -14,7 +14,8 @@ from functools import partial
 
 from mig import losses, timeouts
 from mig.agent.cgroups import FROZEN
-from mig.cell import lease, survivors, wall_clock
+from mig.agent.termination.exit_report import STDERR_LINGER_S
+from mig.cell import lease, older_home, survivors, wall_clock
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -28,6 +29,7 @@ from mig.homefs.client import mount, pending
 from mig.kernel import clocks, priority, procfs
 from mig.messages import home
 from mig.messages.children import Origin
+from mig.messages.message import Message
 from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
@@ -75,6 +77,27 @@ class RunningKeeper(DestinationKeeper):
     async def _read_agent(self) -> None:
         """Handle the home agent's messages until it is gone."""
         raise NotImplementedError
+
+    async def tell_agent(self, m: Message) -> None:
+        """Send one message to the home agent, and act on those that an older one ignores."""
+        notice = None
+        if self.older_home is not None and (notice := older_home.as_notice(m)) is not None:
+            self.older_home.keep(notice)
+        await super().tell_agent(m)
+        if notice is not None:
+            about = {"t": time.time(), "kind": notice.kind, "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+            await self.watchers.event(**about, outcome="warning", reason=notice.text)
+
+    def _on_stderr_closed(self) -> None:
+        if self.older_home is not None:
+            self._tasks.spawn(self._close_stderr(self.older_home))
+
+    async def _close_stderr(self, older: older_home.OlderHome) -> None:
+        """Print the warnings so far after a moment, and end the pipe. GNU programs close their standard error just before they exit."""
+        await asyncio.sleep(STDERR_LINGER_S)
+        if older.stderr.is_closing and not self.guest.ends():
+            await older.print_early()
+            older.stderr.end_pipe()
 
     async def _supervise(self) -> None:
         self.guest.on_resume()
@@ -164,7 +187,8 @@ class RunningKeeper(DestinationKeeper):
             self.buffers.shrink()  # likewise
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
-            await self.proxies.finish()
+            if self.older_home is None:
+                await self.proxies.finish()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await self._wait_for_write_back()
@@ -175,6 +199,10 @@ class RunningKeeper(DestinationKeeper):
             await self.network.drain(self.proxies.order, is_killed=os.WIFSIGNALED(status))
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
+            if self.older_home is not None:
+                status = await self.older_home.print_at_exit(status)
+                await self.proxies.finish()
+                at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}  # after the warnings in a file
             await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware(), aware=self.proxies.aware()))
             self._has_exited = True
             self.over.set()
@@ -224,6 +252,8 @@ class RunningKeeper(DestinationKeeper):
             await self.watchers.event(
                 t=time.time(), kind="lost", pid=self.row.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
             )
+            if self.older_home is not None:
+                self.older_home.keep(home.Notice(kind="lost", text=f"{why}; update it", prints=True))
             return
         self._survivors = Survivors(self.guest, self.proxies, None, self.facts.uid)
         self._survivors.elect()
@@ -235,7 +265,7 @@ class RunningKeeper(DestinationKeeper):
         await self.proxies.sync()
         await self.children.flush()
         await self.relatives.flush()
-        await self._send_warnings()
+        await self.send_warnings()
         await self.tell_agent(home.RootExit(status=status))
 
     async def _report_survivors(self, m: home.Survivors) -> None:
@@ -300,7 +330,7 @@ class RunningKeeper(DestinationKeeper):
             what = f"{self.node.name} cannot tell whether its last changes to mapped files have reached home ({e})"
             self.guest.warnings.append(f"{what}; if it writes files through mmap, check them")
 
-    async def _send_warnings(self) -> None:
+    async def send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
         if self.tracers.probes is not None:
             await self.tracers.probes.flush()
@@ -317,7 +347,7 @@ class RunningKeeper(DestinationKeeper):
             await self.tell_agent(notice)
 
     async def _send_stats(self) -> None:
-        await self._send_warnings()
+        await self.send_warnings()
         self.row.cpu_s = self.guest.cpu_s()
         await self.tell_agent(home.Stats.from_map(vars(self.row)))
 

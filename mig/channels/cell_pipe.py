@@ -131,6 +131,10 @@ class CellOutput(CellPipe):
         self.dies_of_sigpipe: bool | None = None
         """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
         self._sigpipes: Counter | None = None
+        self._on_delayed_close: Callable[[], None] | None = None
+        self.is_close_delayed = False
+        """Whether the guest has closed its end, and home is not told before :meth:`end_delay` or :meth:`drain`."""
+        self._has_ended = False
 
     @property
     def has_failed_write(self) -> bool:
@@ -154,6 +158,7 @@ class CellOutput(CellPipe):
         """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
         self._is_drained = True
         await self._take_all()
+        self.end_delay()
         self._is_synced = True
         await self._link.request(Kind.STOP)
 
@@ -210,6 +215,23 @@ class CellOutput(CellPipe):
         if not self._is_drained:
             self.resume()
 
+    async def insert(self, lines: list[bytes]) -> None:
+        """Send ``lines`` after the guest's output so far, unless home has been told that this has ended."""
+        async with self.emptied():
+            if not self._has_ended:
+                self._source.set_credit(self._source.credit - sum(map(len, lines)))
+                self._link.send_each(lines)
+
+    def delay_close(self, on_close: Callable[[], None]) -> None:
+        """Call ``on_close()`` when the guest closes its end, and keep the pipe open for :meth:`insert` until :meth:`end_delay`."""
+        self._on_delayed_close = on_close
+
+    def end_delay(self) -> None:
+        """Report a close that was delayed, if there is one."""
+        if self.is_close_delayed:
+            self.is_close_delayed = False
+            self._on_close(Kind.EOF)
+
     async def confirm(self, kind: Kind) -> None:
         """Wait until the output that is not held has reached the home agent (STOP), or home's pipe (SYNC)."""
         with contextlib.suppress(ConnectionError):  # the guest's exit reports a lost channel
@@ -218,6 +240,7 @@ class CellOutput(CellPipe):
     def report_close(self) -> None:
         """Report a close that was withheld, in order with the guest's other output."""
         if self._withheld is not None:
+            self._has_ended = True
             self._on_send(is_data=False)
         super().report_close()
 
@@ -257,7 +280,11 @@ class CellOutput(CellPipe):
             self._link.offload_source(self._source, in_runs=bool(runs))
 
     def _end(self) -> None:
-        self._on_close(Kind.EOF)
+        if self._on_delayed_close is None:
+            self._on_close(Kind.EOF)
+        else:
+            self.is_close_delayed = True
+            self._on_delayed_close()
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.CREDIT:

@@ -187,6 +187,12 @@ class CellTerminal:
 
     # -- output and modes, towards home ----------------------------------------------------------------------------------------------
 
+    async def insert(self, lines: list[bytes]) -> None:
+        """Send ``lines`` after the guest's output so far, as if it had written them."""
+        self._take_all()
+        for line in lines if self.open else ():
+            self._link.send(Kind.DATA, line.replace(b"\n", b"\r\n") if self._modes.adds_cr else line)
+
     def _output(self, data: bytes) -> None:
         if self._renewal is not None:
             self._modes_changed()  # without EXTPROC, changes go unreported, such as echo off for a prompt in this data

@@ -17,6 +17,9 @@ from mig.messages.start import Start
 from mig.model import Mapped, NodeInfo, ProcessFacts
 from mig.records import record
 
+WARNINGS = -4
+"""The key in :attr:`Images.rest` for the notices that an older home has ignored (:mod:`mig.cell.older_home`)."""
+
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the destination's omdiscd"):
@@ -296,7 +299,7 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     files: list[Any]
     """Name and size of each."""
     rest: dict[int, bytes] = field(default_factory=dict)
-    """Input that the guest has not read, by the number of its pipe or terminal."""
+    """Input that the guest has not read, by the number of its pipe or terminal. See also :data:`WARNINGS`."""
     settings: list[Any] | None = None
     """What CRIU does not carry (``mig.criu.process_attrs``)."""
     sockets: list[dict[str, Any]] = field(default_factory=list)

@@ -56,6 +56,8 @@ Versions that advertise no level are below all of these.
 """
 SANDBOXES = 6
 """The lowest :data:`RESTORES` level that supports a guest with a view or a user namespace (:mod:`mig.sandbox`)."""
+NOTICES = 6
+"""The lowest :data:`RESTORES` level whose keepers take over the notices that an older home has ignored (:mod:`mig.cell.older_home`)."""
 DATAGRAMS = 6
 """The lowest :data:`RESTORES` level that restores all datagrams and the pending error of a UDP socket, or reports their loss."""
 SEMAPHORES = 5

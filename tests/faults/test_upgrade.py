@@ -19,7 +19,8 @@ from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Surviving, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
 from tests.support.lab.busy_pipeline import streams_intact
-from tests.support.lab.helpers import migrate, servant
+from tests.support.lab.desktop import configure
+from tests.support.lab.helpers import Shell, migrate, servant
 
 __all__ = ["expected"]  # a fixture
 
@@ -29,6 +30,8 @@ RELEASE = "30fae3e"
 ROOT = Path(__file__).parents[2]
 UDP = "s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(('', 7720)); s.sendto(b'unread', ('127.0.0.1', 7720))"
 UDP_WARNING = "a node of an older version has handled its UDP sockets"
+SEARCH_WARNING = "it has searched the processes on n2"
+LOSS = "was interrupted and returned 4 of 8 bytes"
 SOURCES = ("mig", "daemon", "tools")
 INSTALLED = "/var/tmp/installed"
 
@@ -154,9 +157,77 @@ def test_udp_sockets_move_to_and_from_an_old_host_with_a_warning(old):
             assert guest.last_words().count(UDP_WARNING) == 1
 
 
-def test_an_old_home_loses_no_data_unnoticed(old):
+@pytest.fixture
+def old_home(old):
     for node in ("n2", "n3"):
         install(old, ROOT, paths.libexec(), __version__, only=node)
+    return old
+
+
+def test_a_host_prints_the_warnings_for_an_old_home(old_home):
+    lab, search = old_home, "mosrun -q -N n2 ls /proc"
+    for script in (f"{search}; true", f"{{ {search}; echo end >&2; }} 2> /tmp/said; cat /tmp/said >&2; tail -1 /tmp/said | grep -qx end"):
+        assert lab.run(HOME, script, 1000, check=True).stderr.count(SEARCH_WARNING) == 1  # ls closes it before its exit
+    assert lab.run(HOME, "mosrun -q -N n2 sh -c 'ls /; cat /etc/passwd | wc'; true", 1000, check=True).stderr == ""
+    done = lab.run(HOME, ["mosrun", "-q", "-N", "n2", "sh", "-c", "sleep 1000 & exit 7"], 1000)
+    assert done.returncode == 7 and "its others are killed because its home n1 runs an older version" in done.stderr
+    with servant(lab) as guest:  # it runs on after closing its standard error
+        guest.move("n2")
+        guest.do("os.listdir('/proc')")
+        lab.wait_for(lambda: any(SEARCH_WARNING in e["reason"] for e in lab.events("n2", kind="error", pid=guest.pid)), "it is noticed")
+        guest.begin("os.close(1), os.close(2), os.read(0, 1)")
+        assert guest.last_words().count(SEARCH_WARNING) == 1
+    assert SEARCH_WARNING in Shell(lab).run(f"{search} > /dev/null")
+
+
+def cause_loss(lab, guest):
+    """Have a move from n2 cut a receive short."""
+    guest.do("import threading; a, b = socket.socketpair(); a.send(b'half')")
+    guest.do("t = threading.Thread(target=b.recv, args=(8, socket.MSG_WAITALL)); t.start()\nwhile select.select([b], [], [], 0)[0]: pass")
+    assert LOSS in refusal(lab, guest, "n3")
+    guest.do("t.join()")
+
+
+@pytest.mark.parametrize(("route", "status"), [((), 74), (("n3", "n2"), 74), (("n3", "home"), 0)], ids=["stays", "moves on", "goes home"])
+def test_a_loss_is_reported_in_spite_of_an_old_home(old_home, route, status):
+    with servant(old_home) as guest:
+        guest.move("n2")
+        cause_loss(old_home, guest)
+        for to in route:
+            guest.move(to)
+        assert guest.ask("1") == 1 and guest.end() == status
+        said = guest.last_words()
+        assert said.count(LOSS) == 1 and ("it may exit with status 0 all the same" in said) == (status == 0)
+
+
+def test_warnings_reach_a_file_before_the_guest_goes_to_its_old_home(old_home):
+    with servant(old_home) as guest:
+        guest.do("os.dup2(os.open('/tmp/said', os.O_WRONLY | os.O_CREAT), 2); os.write(2, b'before\\n')")
+        guest.move("n2")
+        guest.do("os.listdir('/proc')")
+        guest.move("home")
+        guest.do("os.write(2, b'after\\n')")
+        assert guest.end() == 0
+    before, warning, after = old_home.path(HOME, "/tmp/said").read_text().splitlines()
+    assert (before, after) == ("before", "after") and SEARCH_WARNING in warning
+
+
+def test_a_checkpoint_at_an_old_home_keeps_a_loss(old_home, release):
+    lab = old_home
+    configure(lab, HOME, mem_total="1000000")  # or it would be restarted there
+    install(lab, release, release / "libexec", "0.1.0", only=HOME)
+    with servant(lab) as guest:
+        guest.move("n2")
+        cause_loss(lab, guest)
+        lab.run(HOME, ["migrate", "--checkpoint", str(guest.pid)], 1000, check=True)
+        lab.kill("n2")
+        lab.wait_for(lambda: any(g["where"] == "n3" and g["state"] == "running" for g in lab.guests(HOME)), "it is restarted on n3")
+        assert guest.ask("1") == 1 and guest.end() == 74
+        assert guest.last_words().count(LOSS) == 2  # before the checkpoint, and at the exit
+
+
+def test_an_old_home_loses_no_data_unnoticed(old_home):
+    old = old_home
     with servant(old) as guest:
         guest.do(UDP)
         guest.move("n2")

@@ -14,6 +14,12 @@ from mig.kernel import syscalls as sc
 from mig.messages.home import IpcObjects, Notice
 
 
+def describe_destroyed(objects: list[str]) -> Notice:
+    """Return the notice for the objects that are destroyed with the cell of a guest that has exited."""
+    text = f"{', '.join(objects[:3])} ended with it on its host; run it at home (mosrun -h) if later programs need that"
+    return Notice(kind="ipc", text=text, prints=True)
+
+
 class IpcClaims:
     """The keys and names under which one guest has created IPC objects on its host."""
 
@@ -33,8 +39,7 @@ class IpcClaims:
         both = "and so has another guest: the two are not shared; run both at home (mosrun -h)"
         notices = [Notice(kind="error", text=f"it has made {what}, {both}", unreliable=True) for what in conflicts]
         if report.final:
-            text = f"{', '.join(report.objects[:3])} ended with it on its host; run it at home (mosrun -h) if later programs need that"
-            notices.append(Notice(kind="ipc", text=text, prints=True))
+            notices.append(describe_destroyed(report.objects))
         return notices
 
     def _lock(self, kind: int, name: str) -> bool:

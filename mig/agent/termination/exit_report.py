@@ -16,8 +16,8 @@ UNRELIABLE = os.EX_IOERR
 """The exit status of a job that exited with 0, but whose output is incomplete or inconsistent."""
 _INTERRUPTS = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGKILL}
 _SHOWN_AFTER_S = 2.0
-_MAX_WARNINGS = 100
-_STDERR_LINGER_S = 1.5
+MAX_WARNINGS = 100
+STDERR_LINGER_S = 1.5
 """How long a closed standard error stays open for warnings. The keeper reports them once a second."""
 
 
@@ -34,7 +34,7 @@ class ExitReport:
 
     def warn(self, text: str, *, unreliable: bool) -> None:
         """Add a warning to print when the guest exits. ``unreliable``: also turn exit status 0 into :data:`UNRELIABLE`."""
-        if text not in self._warnings and (len(self._warnings) < _MAX_WARNINGS or (unreliable and not self.unreliable)):
+        if text not in self._warnings and (len(self._warnings) < MAX_WARNINGS or (unreliable and not self.unreliable)):
             self._warnings.append(text)
         self.unreliable |= unreliable
 
@@ -85,7 +85,7 @@ class ExitReport:
 
     async def close_stderr(self, close: Callable[[], None]) -> None:
         """Print the warnings so far after a moment, and call ``close``. GNU programs close their standard error just before they exit."""
-        await asyncio.sleep(_STDERR_LINGER_S)
+        await asyncio.sleep(STDERR_LINGER_S)
         if job_root(self._guest.pid) == self._guest.pid:  # a part's are printed elsewhere, at its exit
             self.print_warnings(self._guest.name, into_files=False)
         close()

@@ -171,6 +171,10 @@ class Proxies:
     def _outputs(self) -> list[tuple[External, CellOutput]]:
         return [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
 
+    def output(self, number: int) -> CellOutput | CellTerminal | None:
+        """Return the proxy of external ``number``, if that is a terminal or a pipe that the guest writes."""
+        return p if isinstance(p := self._live.get(number), CellOutput | CellTerminal) else None
+
     def _order_outputs(self) -> None:
         """Make all that leaves the cell wait for the shared outputs. The relay cannot order those among themselves."""
         shared = sum(e.shared for e, _ in self._outputs())
