@@ -81,7 +81,12 @@ def _stale_conversions() -> list[Path]:
 
 
 def _has_guest(d: Path) -> bool:
-    """Return whether the cell of the work directory ``d`` has processes. A cleaner of temporary files may delete its owner file."""
+    """Return whether the work directory ``d`` may be a guest's. A cleaner of temporary files may delete its owner file.
+
+    A stored guest has no cell, and nothing else leads from the directory to its keeper. But it has an agent on this node.
+    """
+    if d.parent == workdir.DISK:
+        return any(paths.AGENTS.glob("*.sock"))
     try:
         return CellGroup(_root() / f"{paths.CELL_GROUP}{d.name.removesuffix('.destination')}").populated()
     except FileNotFoundError:

@@ -8,6 +8,7 @@ import signal
 import socket
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from tests.faults.conftest import HOME, Background, Faults, Job, events, nothing
 from tests.guests.build import Guests
 from tests.support.faults.checkpointed_job import Expected, Surviving, expected
 from tests.support.faults.helpers import FATAL, helpers, kill, kill_one
+from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
 from tests.support.lab.helpers import servant, where
 
 __all__ = ["expected"]  # a fixture
@@ -191,16 +193,37 @@ def test_a_work_directory_that_names_no_owner(lab: LabUnderTest, owner: str) -> 
     nothing_left(lab)
 
 
+def sweep_without_owner(lab: LabUnderTest, node: str, base: str) -> None:
+    """Delete the owner file of the guest's work directory in ``base``, and wait until a whole sweep has seen that."""
+    lab.run(node, f"cd {base}/*.destination && rm owner && touch -d '-1 min' .", check=True)
+    for marker in (f"{base}/first.source", f"{base}/second.source"):
+        lab.run(node, f"mkdir {marker} && echo 99999 1 x > {marker}/owner", check=True)
+        lab.wait_for(lambda marker=marker: not lab.path(node, marker).exists(), "omdiscd has swept")
+
+
 @pytest.mark.thorough
 def test_a_guest_outlives_the_owner_file_of_its_work_directory(lab: LabUnderTest, job: Job) -> None:
     """A cleaner of temporary files may delete that."""
     job.move("n2")
-    lab.run("n2", "cd /run/mig/work/*.destination && rm owner && touch -d '-1 min' .", check=True)
-    for marker in ("/run/mig/work/first.source", "/run/mig/work/second.source"):  # after the second, a whole sweep has seen it
-        lab.run("n2", f"mkdir {marker} && echo 99999 1 x > {marker}/owner", check=True)
-        lab.wait_for(lambda marker=marker: not lab.path("n2", marker).exists(), "omdiscd has swept")
+    sweep_without_owner(lab, "n2", "/run/mig/work")
     job.runs_once("n2")
     job.end()
+
+
+@pytest.mark.thorough
+def test_a_stored_guest_outlives_the_owner_file_of_its_work_directory(own_lab: Callable[..., LabUnderTest]) -> None:
+    """It has no cell. A directory that is nobody's is removed once the node has no guests."""
+    lab = own_lab("--set", "auto=none", nodes=2)
+    configure(lab, HOME, mem_total="1000000")
+    with servant(lab) as s:
+        s.move("n2")
+        assert expel_from_n2(lab, s.pid) == "stored"
+        sweep_without_owner(lab, HOME, "/var/lib/mig/stored")
+        assert stored(lab)
+        lab.run(HOME, "cd /var/lib/mig/stored && mkdir 1-2-3.destination && touch -d '-1 min' 1-2-3.destination", check=True)
+        back_on_n2(lab, s.pid)
+        assert s.ask("1") == 1 and s.end() == 0
+    lab.wait_for(lambda: not stored(lab), "nothing is left on the disk")
 
 
 def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Faults) -> None:
