@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from mig.channels import demand
 from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
+from mig.channels.failed_writes import FailedWrites
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
@@ -24,7 +25,6 @@ from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPrevi
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
 from mig.kernel import procfs
-from mig.kernel.tracepoints import Counter
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -130,7 +130,7 @@ class CellOutput(CellPipe):
         """The monotonic time at which home last reported that the pipe's reader reads."""
         self.dies_of_sigpipe: bool | None = None
         """Whether a write without a reader would kill the guest, as of its first output, when it cannot have exceeded the pipe yet."""
-        self._sigpipes: Counter | None = None
+        self._failed_writes: FailedWrites | None = None
         self._on_delayed_close: Callable[[], None] | None = None
         self.is_close_delayed = False
         """Whether the guest has closed its end, and home is not told before :meth:`end_delay` or :meth:`drain`."""
@@ -138,8 +138,8 @@ class CellOutput(CellPipe):
 
     @property
     def has_failed_write(self) -> bool:
-        """Whether the guest has caused a SIGPIPE, even an ignored one, since this pipe lost its reader. It may be for another pipe."""
-        return self._sigpipes is not None and self._sigpipes.read() > 0
+        """Whether a write of the guest's has failed because this pipe has lost its reader."""
+        return self._failed_writes is not None and self._failed_writes.has_any()
 
     def share(self) -> None:
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
@@ -253,8 +253,8 @@ class CellOutput(CellPipe):
         """Close the connection and the pipe; idempotent."""
         super().close()
         self._source.close()
-        if self._sigpipes is not None:
-            self._sigpipes.close()
+        if self._failed_writes is not None:
+            self._failed_writes.close()
 
     async def _take_all(self) -> None:
         self._source.pause()
@@ -294,7 +294,7 @@ class CellOutput(CellPipe):
         elif frame.kind is Kind.BROKEN:
             if self._cgroup and not self.dies_of_sigpipe and self._source.open and _has_writer(self._source.fd):
                 with contextlib.suppress(OSError):  # then the guest may get a needless warning
-                    self._sigpipes = Counter("signal/signal_generate", f"sig == {signal.SIGPIPE:d}", cgroup=self._cgroup)
+                    self._failed_writes = FailedWrites(self._source.fd, self._pids, self._cgroup)
             self._source.close()  # without a reader the guest gets SIGPIPE, as at home
         else:
             raise FrameError(f"{frame.kind.name} from the reader of a pipe")

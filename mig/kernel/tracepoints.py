@@ -26,10 +26,11 @@ from mig.kernel.libc import oserror
 _NR_PERF_EVENT_OPEN = 298
 _PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 36
 _TASK, _USE_CLOCKID, _WRITE_BACKWARD = 1 << 13, 1 << 25, 1 << 27
-_SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _RECORD_SAMPLE = 2, 4, 1024, 9
+_SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _SAMPLE_REGS_USER, _RECORD_SAMPLE = 2, 4, 1024, 4096, 9
+_DX_SI_DI, _REGISTERS = 0b111000, struct.Struct("=3Q")  # they end a sample
 _PERF_FLAG_PID_CGROUP, _PERF_FLAG_FD_CLOEXEC = 4, 8
 _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
-_ATTR = struct.Struct("=IIQQQ8xQI40xi")  # type, size, config, sample_period, sample_type, flags, wakeup_events, clockid
+_ATTR = struct.Struct("=IIQQQ8xQI28xQ4xi")  # type, size, config, sample_period, sample_type, flags, wakeup_events, user registers, clockid
 _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
 _FORK, _RECORD_FORK = struct.Struct("=8xii8xQ"), 7  # pid, ppid, time
 _DATA_HEAD, _DATA_TAIL = 1024, 1032
@@ -94,19 +95,20 @@ class Recorder:
 
     ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps about 60 hits in each of its ``pages`` (a power of two),
     and overwrites the oldest, or with ``keeps_first`` drops the newest. With ``wakes``, each hit makes one of :attr:`fds` readable for one
-    poll. With ``forks``, each new process is a hit too, whose only field is its parent's PID. The constructor raises ``OSError`` like that
-    of :class:`Counter`.
+    poll. With ``forks``, each new process is a hit too, whose only field is its parent's PID. With ``arguments``, the first three
+    arguments of the thread's system call follow the fields. The constructor raises ``OSError`` like that of :class:`Counter`.
     """
 
     def __init__(
         self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
-        wakes: bool = False, forks: bool = False, keeps_first: bool = False,
+        wakes: bool = False, forks: bool = False, keeps_first: bool = False, arguments: bool = False,
     ) -> None:  # fmt: skip
         self.pages, self._ring_bytes, self._keeps_first = pages, pages * mmap.PAGESIZE, keeps_first
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
         self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
         flags = _USE_CLOCKID | _WRITE_BACKWARD * (not keeps_first) | _TASK * forks
-        attr = _attributes(event, flags, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW, wakes=wakes)
+        self._has_arguments = arguments
+        attr = _attributes(event, flags, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW | _SAMPLE_REGS_USER * arguments, wakes=wakes)
         self._fds = _open(event, condition, attr, None if thread is None else [thread], cgroup)
         protection = mmap.PROT_READ | mmap.PROT_WRITE * keeps_first  # a buffer that is mapped read-only is overwritten
         try:
@@ -164,7 +166,10 @@ class Recorder:
             if not size or at + size > len(data):
                 break
             if kind == _RECORD_SAMPLE:
-                yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
+                values = tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets)
+                if self._has_arguments:
+                    values += _REGISTERS.unpack_from(data, at + size - _REGISTERS.size)[::-1]
+                yield Sample(time_ns, pid, values)
             elif kind == _RECORD_FORK:
                 pid, parent, time_ns = _FORK.unpack_from(data, at)
                 if pid != parent:  # else it is a thread
@@ -192,7 +197,8 @@ def now_ns() -> int:
 
 def _attributes(event: str, flags: int, sample: int = 0, *, wakes: bool = False) -> bytes:
     number, clock = int(_describe(event, "id")), time.CLOCK_MONOTONIC if flags & _USE_CLOCKID else 0
-    return _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, number, bool(sample), sample, _DISABLED | flags, wakes, clock)
+    registers = _DX_SI_DI if sample & _SAMPLE_REGS_USER else 0
+    return _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, number, bool(sample), sample, _DISABLED | flags, wakes, registers, clock)
 
 
 def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None, cgroup: str) -> list[int]:

@@ -205,6 +205,33 @@ def test_a_shell_that_has_missed_sigpipe_gets_a_warning(lab: Any, then: str, to:
     assert (said.stdout, "would have failed" in said.stderr) == ("", "more" not in then)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("then", "is_warned"),
+    [
+        ("r, w = os.pipe(); os.close(r); fail(os.write, w, b'.')", True),
+        ("os.system('env --default-signal yes | true')", True),
+        ("os.pipe(); fail(os.write, 1, b'.')", False),
+        ("fail(os.splice, os.open('/etc/passwd', os.O_RDONLY), 1, 9)", False),
+    ],
+    ids=["own other pipe", "child's other pipe", "write", "splice"],
+)
+def test_only_a_sigpipe_for_the_same_pipe_spares_the_warning(lab: Any, then: str, is_warned: bool) -> None:
+    writer = f"""
+import contextlib, os, select
+def fail(call, *arguments):
+    with contextlib.suppress(BrokenPipeError):
+        call(*arguments)
+        os._exit(1)
+os.write(1, bytes(300_000)); os.mkdir('/tmp/d/written')
+p = select.poll(); p.register(1, 0); p.poll()
+{then}
+"""
+    job = 'mosrun -N n2 python3 -S -c "$0" | until test -e /tmp/d/written; do sleep 0.05; done; echo ${PIPESTATUS[0]}'
+    said = lab.run("n1", ["bash", "-c", job, writer], 1000, check=True)
+    assert (said.stdout, "would have failed" in said.stderr) == ("0\n", is_warned)
+
+
 NONBLOCKING = """
 import os, select, sys
 for fd in (0, 1): os.set_blocking(fd, sys.argv[1] == "home")

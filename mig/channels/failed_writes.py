@@ -1,0 +1,56 @@
+"""Detect a guest's writes to a pipe that has lost its reader. They leave no trace but SIGPIPE, which does not name the pipe."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+from collections.abc import Callable, Iterable
+
+from mig.kernel import procfs
+from mig.kernel.tracepoints import Recorder
+
+_NEW_PIPES = [f"syscalls/sys_enter_{call}" for call in ("pipe", "pipe2", "socketpair")]
+_LOWEST_ADDRESS = 1 << 16
+
+
+def _descriptors(first: int, second: int, third: int) -> set[int]:
+    """Return the descriptors to which a system call with these arguments may write. Without a buffer it is splice, tee or sendfile."""
+    return {argument & 0xFFFFFFFF for argument in ((first,) if second >= _LOWEST_ADDRESS else (first, second, third))}
+
+
+class FailedWrites:
+    """The writes that fail from now on in the pipe with our descriptor ``fd``. The guest's processes ``pids`` are in ``cgroup``.
+
+    A SIGPIPE counts if its system call has a descriptor number under which the process had the pipe. A process that is started later is
+    taken to inherit those numbers, until the guest creates another pipe or socket pair. The constructor raises ``OSError``.
+    """
+
+    def __init__(self, fd: int, pids: Callable[[], Iterable[int]], cgroup: str) -> None:
+        self._has_any, self._first_pipe_ns = False, math.inf
+        with contextlib.ExitStack() as stack:
+            self._new_pipes = [
+                stack.enter_context(contextlib.closing(Recorder(event, "common_pid != 0", (), cgroup=cgroup, pages=1, keeps_first=True)))
+                for event in _NEW_PIPES
+            ]
+            signals = Recorder("signal/signal_generate", f"sig == {signal.SIGPIPE:d}", (), cgroup=cgroup, keeps_first=True, arguments=True)
+            self._signals = stack.enter_context(contextlib.closing(signals))
+            key = f"pipe:[{os.fstat(fd).st_ino}]"
+            self._numbers = {pid: {n for n, target in its.items() if target == key} for pid, its in procfs.targets(pids()).items()}
+            self._recording = stack.pop_all()
+
+    def has_any(self) -> bool:
+        """Return whether a write has failed, even with SIGPIPE ignored, or there were too many signals to tell."""
+        samples, is_overrun = self._signals.take()
+        self._first_pipe_ns = min([self._first_pipe_ns, *(s.time_ns for recorder in self._new_pipes for s in recorder.take()[0])])
+        inherited = set[int]().union(*self._numbers.values())
+        for s in samples:
+            numbers = self._numbers.get(s.pid, inherited if s.time_ns < self._first_pipe_ns else set())
+            self._has_any |= not numbers.isdisjoint(_descriptors(*s.values))
+        self._has_any |= is_overrun
+        return self._has_any
+
+    def close(self) -> None:
+        """Stop recording. Idempotent."""
+        self._recording.close()
