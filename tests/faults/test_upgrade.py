@@ -180,6 +180,16 @@ def test_a_host_prints_the_warnings_for_an_old_home(old_home):
     assert SEARCH_WARNING in Shell(lab).run(f"{search} > /dev/null")
 
 
+def test_a_keeper_at_home_prints_the_warnings_for_an_old_agent(old):
+    with servant(old) as guest:
+        guest.move("n2")
+        upgrade(old)
+        old.wait_for(lambda: old.guests(HOME), "the new omdiscd has found it")
+        guest.move("home")
+        guest.do("os.listdir('/proc')")
+        assert guest.end() == 0 and guest.last_words().count("it has searched the processes on n1") == 1
+
+
 def cause_loss(lab, guest):
     """Have a move from n2 cut a receive short."""
     guest.do("import threading; a, b = socket.socketpair(); a.send(b'half')")
