@@ -1,4 +1,7 @@
-"""Write warnings to the standard error of a user's process, without ever waiting for its reader."""
+"""Write warnings to the standard error of a user's process, without ever waiting for its reader.
+
+In a regular file they are appended. A deputy's file position is that of its guest's first move, and the guest has written on from there.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +14,22 @@ import stat
 from collections.abc import Iterable
 
 from mig.kernel import pidfd, procfs
-from mig.kernel.fullio import write_all
+from mig.kernel.fullio import append_all, write_all
 
 log = logging.getLogger(__name__)
 
 
-def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: bool = True) -> list[str]:
+def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: bool = True, appends: bool = True) -> list[str]:
     """Write ``lines``, each prefixed with the job's name ``what``, to the descriptor ``fd`` of the process ``pid``.
 
     Return those that are left because it is closed or full. ``into_files`` must be false while a checkpoint remains: the undo would take
-    our write to a regular file for another program's.
+    our write to a regular file for another program's. ``appends`` may be false if the descriptor has the job's present file position.
     """
     if not (left := list(lines)):
         return []
     try:
         with pidfd.borrowed(pid, fd) as ours:
-            return _write(ours, what, left) if into_files or not stat.S_ISREG(os.fstat(ours).st_mode) else []
+            return _write(ours, what, left, appends=appends) if into_files or not stat.S_ISREG(os.fstat(ours).st_mode) else []
     except OSError as e:  # the events carry the same text
         log.info("nothing can be printed on the standard error of %s: %s", what, e)
         return left if e.errno == errno.EBADF else []
@@ -53,14 +56,14 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
     return lines
 
 
-def _write(fd: int, what: str, lines: list[str]) -> list[str]:
+def _write(fd: int, what: str, lines: list[str], *, appends: bool = True) -> list[str]:
     """Write the lines for which there is room, and return the others."""
-    writable = select.poll()
+    write, writable = append_all if appends and stat.S_ISREG(os.fstat(fd).st_mode) else write_all, select.poll()
     writable.register(fd, select.POLLOUT)
     for i, line in enumerate(lines):
         if not writable.poll(0):
             return lines[i:]
-        write_all(fd, format_line(what, line))
+        write(fd, format_line(what, line))
     return []
 
 

@@ -27,6 +27,17 @@ def pwrite_all(fd: int, data: Buffer, offset: int) -> None:
         rest, offset = rest[written:], offset + written
 
 
+def append_all(fd: int, data: Buffer) -> None:
+    """Write all of ``data`` at the end of a regular file; raises :class:`OSError`, possibly after a part was written.
+
+    A file position that is at the end stays there, and any other is left alone.
+    """
+    rest = memoryview(data).cast("B")
+    offset = -1 if os.lseek(fd, 0, os.SEEK_CUR) == os.fstat(fd).st_size else 0
+    while rest:
+        rest = rest[_progress(os.pwritev(fd, [rest], offset, os.RWF_APPEND)) :]
+
+
 def pread_all(fd: int, size: int, offset: int) -> bytes:
     """Read ``size`` bytes at ``offset``; the result is shorter only at the end of the file."""
     parts = []

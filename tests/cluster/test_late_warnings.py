@@ -1,4 +1,4 @@
-"""A warning that the job's standard error cannot take appears on its parent's."""
+"""A warning at a job's exit follows its output, and appears on its parent's standard error if its own cannot take it."""
 
 from __future__ import annotations
 
@@ -37,3 +37,14 @@ def test_about_a_process_that_outlives_the_root(lab: Any) -> None:
         assert s.ask("p.wait(), p.stdin.close()") == (0, None)
         lab.wait_for(lambda: any(WARNING in e.get("reason", "") for e in lab.events("n1", kind="end")), "its last process has exited")
         assert s.end() == 0 and s.last_words().count(WARNING) == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "after"),
+    [("{job} >out 2>&1 & wait", []), ("{job} >out 2>out & wait", []), ("{{ {job}; echo end; }} >out 2>&1", ["end"])],
+    ids=["its own file", "opened twice", "shared with the shell"],
+)
+def test_it_overwrites_nothing_in_a_file(lab: Any, line: str, after: list[str]) -> None:
+    job = f"mosrun -q -N n2 sh -c 'seq 100; {CAUSE}'"
+    lines = lab.run("n1", f"cd $(mktemp -d); {line.format(job=job)}; cat out; rm -r $PWD", 1000, check=True).stdout.splitlines()
+    assert lines[:100] == [str(n + 1) for n in range(100)] and WARNING in lines[100] and lines[101:] == after

@@ -76,7 +76,7 @@ class GuestStderr:
         with self._lock:
             try:
                 for fd in socket.recv_fds(queue, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]:
-                    job_stderr.warn(os.getpid(), what, lines, fd=fd)
+                    job_stderr.warn(os.getpid(), what, lines, fd=fd, appends=False)
                     self._park(fd)
             except OSError as e:  # the events carry the same text
                 log.info("nothing can be printed on the guest's standard error: %s", e)
