@@ -71,3 +71,36 @@ rm -r $d /var/tmp/gone-$$
 @pytest.mark.parametrize("directory", ["lingering", "parked"])
 def test_the_next_job_finds_what_root_has_installed(lab: Any, directory: str) -> None:
     assert lab.run("n1", ["sh", "-c", _INSTALLS, "sh", directory], check=True).stdout == "1\n0\n"
+
+
+_SCANS = """
+import os, random, subprocess, sys, tempfile
+READER = '''
+import sys
+for name in sys.stdin:
+    with open(name.strip()) as f: print(f.read(), flush=True)
+'''
+with tempfile.TemporaryDirectory(dir="/var/tmp") as d:
+    names, chance, wrong = [f"{d}/{i:03}" for i in range(200)], random.Random(1), 0
+    def put(name, text, by):
+        with open(by or name, "w") as f: f.write(text)
+        if by: os.rename(by, name)
+        expected[name] = text
+    expected = {}
+    for name in names: put(name, "first", "")
+    command = ["mosrun", "-q", "-N", "n2", "python3", "-c", READER]
+    with subprocess.Popen(command, 1, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as guest:
+        for node in ("n3", "n2", "home", "n3"):
+            for at, name in enumerate(names):
+                if at % 23 == 22: put(name, f"{chance.random():.3f}", f"{d}.new" if node == "n2" else "")
+                print(name, file=guest.stdin)
+                wrong += guest.stdout.readline() != expected[name] + "\\n"
+                if at == 130: move = subprocess.Popen(["migrate", str(guest.pid), node], stdout=subprocess.DEVNULL)
+            assert move.wait() == 0
+print(wrong, guest.returncode)
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_that_is_moved_while_it_scans_a_directory_sees_each_change(lab: Any) -> None:
+    assert lab.run("n1", ["python3", "-c", _SCANS], 1000, check=True).stdout == "0 0\n"

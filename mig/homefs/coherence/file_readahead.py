@@ -15,7 +15,7 @@ import os
 import stat
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from mig.homefs import directories
@@ -182,7 +182,7 @@ class FileReadaheadLayer:
             return None
         if known is not (None if named is None or named.parked else named) or (known is not None and not _is_as_sent(known, st)):
             return None
-        sub = replace(r, node=directory.id, unique=0, cache=_AS_RELAYED & ~p.WANTS_LEASE, body=memoryview(name + b"\0"))
+        sub = _like(r, directory, name + b"\0")
         reply = self._inner[p.LOOKUP](sub)
         entry = reply.reply if isinstance(reply, Deferred) else reply
         if not isinstance(entry, bytes):
@@ -207,7 +207,7 @@ class FileReadaheadLayer:
         may_have_old_pages = node.read and node.version != now
         if node.has_shrunk or node.host_size != st.st_size or (may_have_old_pages and node.has_timestamps):
             return False  # its release would record the pages as current
-        sub = replace(r, node=node.id, unique=0, cache=_AS_RELAYED, body=memoryview(request := credit.request))
+        sub = _like(r, node, request := credit.request)
         with self._lock:
             credit.amount -= 1
         try:
@@ -237,8 +237,12 @@ class FileReadaheadLayer:
             if answer.opcode == p.LOOKUP:
                 self._o.nodes.forget(answer.node.id, 1)
             else:
-                body = p.RELEASE_IN.pack(p.U64.unpack_from(answer.reply)[0], 0, 0, 0)
-                self._release(replace(r, node=answer.node.id, unique=0, cache=0, body=memoryview(body)))
+                self._release(_like(r, answer.node, p.RELEASE_IN.pack(p.U64.unpack_from(answer.reply)[0], 0, 0, 0)))
+
+
+def _like(r: Request, node: Node, body: bytes) -> Request:
+    """Return a request from the caller of ``r``, as the relay would pass it on.  Its unique number gets only the marks of the reply."""
+    return Request(node.id, 0, r.uid, r.pid, _AS_RELAYED, memoryview(body), r.buffer)
 
 
 def _is_plain(node: Node) -> bool:
