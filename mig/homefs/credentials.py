@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import pwd
 
 from mig.homefs.guest import Guest
@@ -57,4 +56,4 @@ def login_groups(uid: int, gid: int) -> list[int]:
         name = pwd.getpwuid(uid).pw_name
     except KeyError:
         return []
-    return os.getgrouplist(name, gid)
+    return syscalls.getgrouplist(name, gid)

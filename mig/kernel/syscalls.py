@@ -92,6 +92,20 @@ def setgroups(gids: ctypes.Array[c_uint]) -> None:
         _fail()
 
 
+def getgrouplist(user: str, gid: int) -> list[int]:
+    """Return the groups of ``user``, including ``gid``.
+
+    Python's keeps the interpreter lock while it opens /etc/group. That deadlocks a process whose thread must permit the open by fanotify.
+    """
+    count = c_int(64)
+    while True:
+        gids = (c_uint * (room := count.value))()
+        if _libc.getgrouplist(c_char_p(os.fsencode(user)), c_uint(gid), gids, ctypes.byref(count)) >= 0:
+            return list(gids[: count.value])
+        if count.value <= room:
+            _fail()
+
+
 def access(path: str, mode: int) -> None:
     """Raise ``OSError`` unless the calling thread's current file system credentials allow ``mode`` (``R_OK`` …) on the file."""
     if _libc.syscall(c_long(NR_faccessat2), c_long(AT_FDCWD), c_char_p(os.fsencode(path)), c_long(mode), c_long(AT_EACCESS)) < 0:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import ast
+import shutil
 import textwrap
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from mig.homefs.guest import Guest
 from tests.support.kernel.homefs_host import SLOW_ENTRIES, Home, Host
 from tests.support.kernel.keeper_answers import HELLO, answered
+from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.waiting import PATIENCE
 
 USER, CDROM = 1000, 24
 FILES = f"""
@@ -158,3 +163,17 @@ def test_a_refused_change_in_a_closed_directory_does_not_open_it_for_the_next_ca
             assert fails(os.utime, "dir/a") == fails(os.stat, "dir/b") == "EACCES"
             os.chmod("dir", 0o700)
     """))  # fmt: skip
+
+
+@pytest.mark.thorough
+def test_a_mount_begins_while_the_guest_has_the_group_file_open(relay_build: str, tmp_path: Path) -> None:
+    """The server reads that file for each new connection, and its own open waits for its own permission."""
+    copy = shutil.copy("/etc/group", tmp_path)  # a deadlock must not block the machine's other programs
+    bind = f"from mig.kernel import libc; libc.mount({str(copy)!r}, '/etc/group', None, libc.MS_BIND)"
+    with RelayedGuest.served(tmp_path, bind) as guest, ThreadPoolExecutor(1) as thread:
+        guest.do(f"held = open({guest.host.root + '/etc/group'!r})")
+        try:
+            assert thread.submit(lambda: guest.home.host().run("say(os.path.isdir('small'))")).result(PATIENCE) == "True"
+        except TimeoutError:
+            guest.home.proc.kill()
+            raise
