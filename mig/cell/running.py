@@ -34,7 +34,7 @@ from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
 from mig.os_errors import failure
-from mig.tasks import beat, lasting
+from mig.tasks import beat, lasting, wait_for
 
 log = logging.getLogger(__name__)
 
@@ -418,5 +418,10 @@ class RunningKeeper(DestinationKeeper):
     async def _end_without_files(self) -> None:
         if self._moving is not None:
             self._moving.cancel("home's files cannot be reached any more")
+        else:  # an agent that ends the guest stops the file server too, and its order comes before this answer
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self.agent.ask(home.AskClocks(), home.Clocks), timeouts.NOTICED())
+            if self.over.is_set():
+                return
         log.error("home's files cannot be reached any more; killing the guest")
         await self._report_lost(f"the connection of {self.node.name} to the files of {self.home.name} has ended")

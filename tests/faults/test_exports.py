@@ -11,7 +11,10 @@ from typing import Any
 import pytest
 
 from mig.checkpoints.export import sealed
+from mig.kernel import procfs
+from mig.kernel.ptrace import Tracee
 from mig.trust import keys
+from tests.support.faults.helpers import only
 from tests.support.lab.helpers import GUESTS, PYTHON, migrate, numbers
 from tests.support.lab.shared_directory import SHARED, periodic, share
 
@@ -288,3 +291,20 @@ def test_a_job_with_locks_is_warned_after_an_import(start: Callable[..., Job]) -
     job.export()
     job.finish("n2")
     assert sum("file locks were free" in e["reason"] for e in job.lab.events("n2", outcome="warning")) == 1
+
+
+@pytest.mark.thorough
+def test_a_keeper_that_learns_of_the_stop_after_the_end_of_its_mount_reports_no_loss(start: Callable[..., Job]) -> None:
+    job = start()
+    job.run("n1", f"migrate --checkpoint {job.pid}", check=True)
+    keeper, server = (only(job.lab, "n1", kind) for kind in ("mig.cell.keeper", "mig.agent.fileserver"))
+    loop = Tracee(keeper, suspend_seccomp=False)  # only that thread; another one watches the mount
+    loop.stop()
+    try:
+        os.kill(only(job.lab, "n1", "mig.agent.main"), signal.SIGTERM)
+        job.lab.wait_for(lambda: procfs.state(server) in (None, "Z"), "the file server has stopped")
+        job.lab.wait_for(lambda: not job.lab.alive("n1", job.pid), "the deputy has exited")
+    finally:
+        loop.detach()
+    job.lab.wait_for(lambda: not job.lab.guests("n1"), "its keeper has exited")
+    assert not job.lab.events("n1", kind="lost")
