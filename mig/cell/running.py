@@ -187,6 +187,7 @@ class RunningKeeper(DestinationKeeper):
             self.buffers.shrink()  # likewise
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
+            await self.services.finish()
             if self.older_home is None:
                 await self.proxies.finish()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}

@@ -13,10 +13,11 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import losses, wire
+from mig import losses, timeouts, wire
 from mig.cell.guest import Guest
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.resources.placeholders import Name, Placeholders, let_reach, names_of
@@ -24,6 +25,7 @@ from mig.cell.resources.proxies import Proxies
 from mig.channels.sockets import CREDENTIALS
 from mig.inspect.sockets import UnixDiag
 from mig.kernel import libc, netlink, procfs
+from mig.kernel.ready import readable
 from mig.messages.home import Answer, Notice, Offer, Reached
 from mig.messages.message import Message
 from mig.messages.migration import Taken
@@ -34,6 +36,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
 """Seconds between attempts to bind a placeholder for a name or port that the guest is using itself."""
+_POLL_S = 0.002
 ServiceId = int | Name
 """Identifies a service: the number under which home offered its socket file, or its abstract name."""
 Connect = Callable[..., Awaitable[socket.socket]]
@@ -48,6 +51,7 @@ class Services:
         self._open: dict[ServiceId, tuple[socket.socket, asyncio.Future[Any]]] = {}
         self._datagrams: dict[int, ServiceId] = {}  # by the inode of our socket
         self._named: dict[Name, asyncio.Future[int | None]] = {}  # who serves it; of datagrams: to the id of their external
+        self._serving: dict[socket.socket, asyncio.Future[Any]] = {}
         self._taken = Taken()
         self._following = asyncio.Lock()
         self.making = 0
@@ -103,10 +107,21 @@ class Services:
             return whole
 
     def _serve(self, s: socket.socket, service: ServiceId) -> asyncio.Future[Any]:
-        if s.type != socket.SOCK_DGRAM:
-            return self._tasks.spawn(self._accept(s, service))
-        self._datagrams[os.fstat(s.fileno()).st_ino] = service
-        return self._tasks.spawn(self._forward_datagrams(s, service))
+        if s.type == socket.SOCK_DGRAM:
+            self._datagrams[os.fstat(s.fileno()).st_ino] = service
+        serve = self._forward_datagrams if s.type == socket.SOCK_DGRAM else self._accept
+        serving = self._serving[s] = self._tasks.spawn(serve(s, service))
+        serving.add_done_callback(lambda _: self._serving.pop(s, None))
+        return serving
+
+    async def finish(self) -> None:
+        """Wait until the last connections and datagrams of the exited guest belong to externals. Reports a timeout as a loss."""
+        deadline = time.monotonic() + timeouts.AGENT()
+        while self.making or readable(*(s for s in self._serving if s.fileno() >= 0), seconds=0):
+            if time.monotonic() > deadline:
+                losses.report("its last connection to a unix socket at home was not made in time, so what it has sent there may be lost")
+                return
+            await asyncio.sleep(_POLL_S)
 
     def _bind_in_toolbox(self, s: socket.socket, number: int) -> None:
         """Bind ``s`` by a relative name, since the full path may exceed ``sun_path``. Needs its own thread, whose directory it changes."""
@@ -119,14 +134,16 @@ class Services:
             await _readable(listener)
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 s, _ = listener.accept()
+                self.making += 1
                 self._tasks.spawn(self._connected(s, service))
 
     async def _connected(self, s: socket.socket, service: ServiceId) -> None:
         """Forward a connection that the guest has just made to the service at home."""
-        self.making += 1
         try:
+            guests = 0
             _, uid, _ = CREDENTIALS.unpack(s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
-            with contextlib.closing(UnixDiag(self._guest.pid)) as diag:  # in whose network the connection was made
+            # The connection was made in the guest's network. Once that process has exited, no move needs the guest's end.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError), contextlib.closing(UnixDiag(self._guest.pid)) as diag:
                 _, guests = diag.ask(os.fstat(s.fileno()).st_ino)
             await self._adopt(s, service, uid, f"socket:[{guests}]")
         finally:
