@@ -14,7 +14,7 @@ from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import syscalls
 
-RENAME_EXCHANGE = 1 << 1
+RENAME_NOREPLACE, RENAME_EXCHANGE = 1 << 0, 1 << 1
 
 
 class NameOperations:

@@ -33,6 +33,12 @@ void entries_forget(struct shared *shared, const struct fuse_in_header *in, cons
 	}
 }
 
+int entries_was_invalidated(const struct shared *shared, uint64_t node, uint32_t last_invalidation)
+{
+	uint32_t since = shared->generations[node % GENERATIONS] - last_invalidation;
+	return since && since <= shared->total - last_invalidation;
+}
+
 void entries_reply(struct shared *shared, uint32_t opcode, long sent_at, uint32_t last_invalidation, unsigned char *body, size_t size)
 {
 	struct fuse_direntplus d = {0};
@@ -41,8 +47,7 @@ void entries_reply(struct shared *shared, uint32_t opcode, long sent_at, uint32_
 	for (size_t at = 0; at + length <= size; at += FUSE_DIRENTPLUS_SIZE(&d)) {
 		memcpy(&d, body + at, length);
 		entries_deliver(shared, d.entry_out.nodeid);
-		uint32_t since = shared->generations[d.entry_out.nodeid % GENERATIONS] - last_invalidation;
-		long ms = since && since <= shared->total - last_invalidation ? LONG_MAX : age;
+		long ms = entries_was_invalidated(shared, d.entry_out.nodeid, last_invalidation) ? LONG_MAX : age;
 		fuse_shorten(&d.entry_out.entry_valid, &d.entry_out.entry_valid_nsec, ms);
 		fuse_shorten(&d.entry_out.attr_valid, &d.entry_out.attr_valid_nsec, ms);
 		memcpy(body + at, &d.entry_out, sizeof d.entry_out);

@@ -102,12 +102,6 @@ size_t file_readahead_reply(const struct conn *c, unsigned char *message, size_t
 	return out.len;
 }
 
-static int was_invalidated(const struct shared *shared, uint64_t node, uint32_t last_invalidation)
-{
-	uint32_t since = shared->generations[node % GENERATIONS] - last_invalidation;
-	return since && since <= shared->total - last_invalidation;
-}
-
 /* Subtract the age of an answer from its timeouts. Returns 0 if that leaves none to an entry, which home may then change unreported. */
 static int shorten(struct answer *a, long age)
 {
@@ -135,8 +129,8 @@ struct answer *file_readahead_take(const struct cache *k, const struct fuse_in_h
 			continue;
 		uint32_t last = a->origin.last_invalidation;
 		long now = now_ms(), age = now - a->origin.sent_at + 1;
-		a->is_void = a->origin.epoch != epoch || age > KEEP_MS || was_invalidated(shared, a->in.nodeid, last) ||
-			     was_invalidated(shared, a->in.unique, last) || !shorten(a, age);
+		a->is_void = a->origin.epoch != epoch || age > KEEP_MS || entries_was_invalidated(shared, a->in.nodeid, last) ||
+			     entries_was_invalidated(shared, a->in.unique, last) || !shorten(a, age);
 		if (!a->is_void) {
 			*at = a->next, used_at = now;
 			return a;

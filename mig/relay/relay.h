@@ -204,6 +204,7 @@ size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages
 void entries_deliver(struct shared *shared, uint64_t node);  /* the kernel will get its entry, unless an invalidation has come by now */
 void entries_withdraw(struct shared *shared, uint64_t node); /* it will not after all */
 void entries_forget(struct shared *shared, const struct fuse_in_header *in, const unsigned char *body, size_t size); /* any request */
+int entries_was_invalidated(const struct shared *shared, uint64_t node, uint32_t last_invalidation); /* after that one */
 /* Deliver the entries in a reply. Their timeouts count from the request on, and end if their node was invalidated since. */
 void entries_reply(struct shared *shared, uint32_t opcode, long sent_at, uint32_t last_invalidation, unsigned char *body, size_t size);
 

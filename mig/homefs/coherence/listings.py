@@ -22,6 +22,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import stale_file
+from mig.homefs.name_operations import RENAME_NOREPLACE
 from mig.homefs.node import Node
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, MissingName, Request
@@ -37,7 +38,6 @@ NAMES_PER_MISS = 512
 """A listing that the relay has lost is sent again at the next miss, and one miss later for each so many names."""
 BUSY_S = 2.0
 """Seconds for which a directory is not listed after home has added a name to it, or after it has turned out too large."""
-_NO_REPLACE = 1  # RENAME_NOREPLACE
 _NAME_AT = {p.CREATE: p.CREATE_IN.size, p.MKDIR: p.MKDIR_IN.size, p.MKNOD: p.MKNOD_IN.size, p.SYMLINK: 0, p.LINK: p.U64.size}
 
 
@@ -186,7 +186,7 @@ class ListingLayer:
         target, new = p.U64.unpack_from(r.body)[0], p.name_at(r.body, names_at + len(old := p.name_at(r.body, names_at)) + 1)
         self._add(target, new)
         flags = p.U32.unpack_from(r.body, p.U64.size)[0] if names_at > p.U64.size else 0
-        if r.node not in self._listings or flags & ~_NO_REPLACE or (target, new) == (r.node, old):
+        if r.node not in self._listings or flags & ~RENAME_NOREPLACE or (target, new) == (r.node, old):
             return inner(r)
         reply = self._remove(inner, r, old)
         if r.cache & p.WANTS_LISTING and _is_missing(self._o.nodes.get(r.node), old):  # it stays if both names are links to one file

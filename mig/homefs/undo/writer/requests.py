@@ -18,6 +18,7 @@ from typing import Protocol, TypeVar
 from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
+from mig.homefs.name_operations import RENAME_NOREPLACE
 from mig.homefs.operations import FALLOC_KEEP_SIZE, RENAME_EXCHANGE, Deferred, Operations, Request
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
@@ -28,7 +29,7 @@ from mig.kernel import syscalls
 
 _EVER = 1 << 62
 """An offset beyond the end of any file."""
-_RENAME_NOREPLACE, _RENAME_WHITEOUT = 1 << 0, 1 << 2
+_RENAME_WHITEOUT = 1 << 2
 _PUNCH_HOLE, _ZERO_RANGE = 0x2, 0x10
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
@@ -310,7 +311,7 @@ class UndoLayer:
             exchange = bool(flags & RENAME_EXCHANGE)
             moved = _Entry.of(above.fd, name, held)
             replaced = _Entry.of(below.fd, new_name, held) if exchange else self._going(below.fd, new_name, held)
-            if moved is None or (replaced is not None and (replaced.key == moved.key or flags & _RENAME_NOREPLACE)):
+            if moved is None or (replaced is not None and (replaced.key == moved.key or flags & RENAME_NOREPLACE)):
                 return do(q)  # which fails, or does nothing
             if flags & _RENAME_WHITEOUT:
                 self._log.abandon("the guest has made a whiteout")
