@@ -31,6 +31,7 @@ enum { WINDOW = 1 << 20 };                      /* the most disk space that unco
 
 enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192 };
 enum { LINGER_MS = 2, STREAM_MS = 10 }; /* how long a request is queued; a run of consecutive writes, if it is alone */
+enum { LAZY_MS = 50, LAZY_BYTES = 256 }; /* likewise a few for which nothing waits; more would delay the request that takes them along */
 enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
@@ -72,7 +73,7 @@ static struct {
 	uint64_t count;
 } waiter = {-1, 0};                          /* see behind_notify */
 static int is_due;
-static long queued_at, due_at;
+static long queued_at, due_at;               /* queued_at is 0 while the queue is lazy */
 
 int behind_has(const struct conn *c)
 {
@@ -95,15 +96,26 @@ static int is_busy(const struct conn *c)
 
 /* -- the queue ---------------------------------------------------------------------------------------------------------------- */
 
-static unsigned char *append(struct conn *c, const void *data, size_t n)
+/* Queue a request that can wait for the next one, which spares both relays and the file server a wake-up. */
+static unsigned char *append_lazily(struct conn *c, const void *data, size_t n)
 {
 	if (n > queue.size - queue.to)
 		abort(); /* the device is not read while half a window is queued */
 	if (!queue.to)
+		queued_at = 0, due_at = now_ms() + LAZY_MS;
+	sender = c, last_write = NULL, queue.to += n;
+	if (!queued_at && queue.to >= LAZY_BYTES)
+		queued_at = now_ms(), due_at = queued_at + 1;
+	return memcpy(queue.data + queue.to - n, data, n);
+}
+
+static unsigned char *append(struct conn *c, const void *data, size_t n)
+{
+	unsigned char *at = append_lazily(c, data, n);
+	if (!queued_at)
 		queued_at = now_ms();
 	due_at = queued_at + LINGER_MS;
-	sender = c, last_write = NULL, queue.to += n;
-	return memcpy(queue.data + queue.to - n, data, n);
+	return at;
 }
 
 void behind_queue(struct conn *c, const void *request, size_t n)
@@ -165,7 +177,7 @@ static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned
 {
 	if (is_busy(NULL) || promised - confirmed + cost > WINDOW || !fuse_reply(c->plain, in->unique, 0, NULL, 0))
 		return 0;
-	fuse_add_flag(append(c, message, in->len), IS_ANSWERED);
+	fuse_add_flag((cost ? append : append_lazily)(c, message, in->len), IS_ANSWERED);
 	promised += cost;
 	return 1;
 }
@@ -274,6 +286,16 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	return 0;
 }
 
+/* Queue the FORGET of an unused prefetch, or the RELEASE of a cached open that home has pinned, if possible. */
+static int postpone(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
+{
+	if (queue.to >= WINDOW / 2 || is_busy(NULL))
+		return 0;
+	if (in->opcode == FUSE_FORGET && !in->unique)
+		return !!append_lazily(c, message, in->len);
+	return in->opcode == FUSE_RELEASE && b->handle & LOCAL_HANDLE && !was_locked[in->nodeid % NODES] && defer(c, in, message, 0);
+}
+
 /* -- requests that home answers ----------------------------------------------------------------------------------------------- */
 
 /* Return whether a request makes all delegations invalid. The keeper opens a directory before each dump, and binds files with ioctls. */
@@ -372,6 +394,8 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		return 0;
 	attributes_forget(&in, b.handle);
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
+	if (!has_pins && postpone(c, &in, &b, message))
+		return 0;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
 	if (!has_pins && read_ahead(c, &in, message))

@@ -27,7 +27,6 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { PIN = 4096 };
 enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
-#define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
 enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */
@@ -50,7 +49,7 @@ struct entry {
 struct local_open {
 	struct fuse_in_header in;
 	uint64_t handle;
-	long pin_at;
+	long pin_at, slack; /* slack: how much earlier it may join another PIN */
 	uint32_t generation;
 	int pinned;
 };
@@ -285,7 +284,8 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
-	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + (e->is_leased ? PIN_LEASED_MS : PIN_MS), e->generation, 0};
+	long delay = e->is_leased ? PIN_LEASED_MS : PIN_MS;
+	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + delay, delay / 2, e->generation, 0};
 	return 1;
 }
 
@@ -483,9 +483,11 @@ int cache_timeout(struct conn *c)
 size_t cache_overdue(struct conn *c, unsigned char *message)
 {
 	size_t n = 0;
-	long now = c->cache ? now_ms() : 0;
-	for (int i = 0; c->cache && i < c->cache->opens; i++)
-		if (!c->cache->open[i].pinned && now >= pin_due(c->cache, &c->cache->open[i]))
-			n = pin(&c->cache->open[i], message, n);
+	if (cache_timeout(c))
+		return 0;
+	long now = now_ms();
+	for (struct local_open *o = c->cache->open; o < c->cache->open + c->cache->opens; o++)
+		if (!o->pinned && now + o->slack >= pin_due(c->cache, o))
+			n = pin(o, message, n);
 	return n;
 }

@@ -16,6 +16,7 @@ enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TE
 #define LEASED (1ULL << 56)    /* likewise: the kernel may cache the missing names, or an open may stay local for longer */
 #define DROP_ALL (1ULL << 62)
 #define PREFETCH_NUMBER (1ULL << 58) /* in the unique number of a prefetch, followed by its slot */
+#define LOCAL_HANDLE (1ULL << 63)    /* in the handle of a cached open, followed by 31 bits of node ID and 32 of a counter */
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */
 #ifndef TCP_RTO_MAX_MS
