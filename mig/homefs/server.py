@@ -395,6 +395,7 @@ class HomeServer:
             raise MigError("the host does not confirm that it has dropped the names that have changed")
         self._token = token
         self.sharing.set_guest(deputy_pid)
+        self.changes.files.renew_probes()
         with self._lock:
             for mount in self._mounts.values():
                 mount.unpark(self)

@@ -22,8 +22,11 @@ log = logging.getLogger(__name__)
 
 BETWEEN_S = 0.005
 """Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
-BACKOFF_S = 0.025
-"""Further seconds after irrelevant events.  A compiler at home causes them in every file server: it opens headers, and writes to /tmp."""
+MAX_BACKOFF_S = 0.15
+"""The most seconds to which that grows while the events are irrelevant.  Requests and input still process them at once.
+
+A compiler at home causes such events in every file server: it opens headers, and writes to /tmp.
+"""
 REQUEST_S = 0.002
 """Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 _RETRY_S = 0.1
@@ -49,7 +52,7 @@ class EventThread:
             if fd >= 0:
                 self._poll.register(fd, select.POLLIN)
         self._poll.register(self._mount_table, select.POLLPRI)
-        self._deaf_until = 0.0  # to changes
+        self._deaf_until, self._backoff_s = 0.0, BETWEEN_S  # to changes
         self._thread = threading.Thread(target=self._run, name="sharing", daemon=True)
         self._thread.start()
 
@@ -102,7 +105,8 @@ class EventThread:
             if time.monotonic() - self._changes.checked_at > REQUEST_S:
                 self._changes.catch_up()
             self._poll.unregister(self._changes.fd)
-            self._deaf_until = time.monotonic() + BETWEEN_S + BACKOFF_S * self._changes.was_irrelevant
+            self._backoff_s = min(MAX_BACKOFF_S, 2 * self._backoff_s) if self._changes.was_irrelevant else BETWEEN_S
+            self._deaf_until = time.monotonic() + self._backoff_s
         if self._mount_table in ready:
             self._changes.catch_up()
         if self._signals in ready:

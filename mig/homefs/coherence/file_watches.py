@@ -28,8 +28,8 @@ MAX_PLAIN = 4096
 """Maximum number of watches that cover only attributes.  Beyond it the least recently used end, because all of root's share one limit."""
 MAX_OPENS = 16384
 """Maximum number of watches that cover opens too."""
-MAX_PROBES, MAX_READERS = 512, 32
-"""Maximum number of probes, and of the opens at home that one of them checks."""
+MAX_PROBES, MAX_READERS = 512, 256
+"""Maximum number of probes, and of the opens at home that one of them checks for a guest.  A revocation costs about as much."""
 UNUSED_S = 10.0
 """Seconds after which a watch that covers only attributes ends, unless they were sent again."""
 _ONE_LINK = inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
@@ -98,6 +98,11 @@ class FileWatches:
             if file in self._opens and file not in self._probes:
                 self._probes[file] = os.dup(fd), 0
         return True
+
+    def renew_probes(self) -> None:
+        """Let each probe check :data:`MAX_READERS` further opens, for a new guest."""
+        with self._lock:
+            self._probes = {file: (fd, 0) for file, (fd, _) in self._probes.items()}
 
     def close_probes(self, but: Collection[Key] = ()) -> None:
         """Close the probes of all files ``but`` these, because they keep their file systems busy."""
