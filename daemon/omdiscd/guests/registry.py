@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import socket
@@ -21,6 +22,7 @@ from mig.messages.orders import Node
 from mig.messages.watch import NEWS, Costs, Event, State, Watch
 from mig.model import EventMap, GuestState, NodeInfo
 from mig.tasks import paced, wait_for
+from omdiscd.guests.new_names import NewNames
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +83,12 @@ class Link:
             q.put_nowait(None)
 
 
+@functools.lru_cache(maxsize=4096)
+def _socket_path(directory: Path, pid: int) -> Path:
+    """Cached, because the balancer asks for each process of each job ten times a second."""
+    return directory / f"{pid}.sock"
+
+
 def _inode(path: Path) -> int:
     try:
         return path.stat().st_ino
@@ -111,12 +119,21 @@ class Guests:
         self.links: dict[Path, Link] = {}
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._refused: dict[Path, float] = {}
+        self._new_agents = NewNames(paths.AGENTS)
 
     async def run(self) -> None:
         """Look for new sockets until cancelled."""
-        while True:
-            async with paced(SCAN):
-                self.look()
+        with self._new_agents.watching():
+            while True:
+                async with paced(SCAN):
+                    self.look()
+
+    async def look_for_agent(self, pid: int) -> None:
+        """Connect to the new agent of process ``pid``, or else wait briefly for its socket."""
+        if (path := _socket_path(paths.AGENTS, pid)).exists():
+            self.look()
+        if path not in self.links or self.links[path].closed:
+            await self._new_agents.wait()
 
     def look(self) -> None:
         """Connect to every socket that is not connected yet."""
@@ -211,7 +228,7 @@ class Guests:
 
     def agent(self, pid: int) -> Link | None:
         """Return the connection to the agent of the guest whose home PID on this node is ``pid``, or None."""
-        return self.links.get(paths.AGENTS / f"{pid}.sock")
+        return self.links.get(_socket_path(paths.AGENTS, pid))
 
     def keeper(self, host_pid: int) -> Link | None:
         """Return the connection to the keeper of the guest that runs here as ``host_pid``, or None."""

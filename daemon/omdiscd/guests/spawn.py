@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import logging
 import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -100,17 +98,12 @@ class Spawner:
         """Wait until ``child``, the new agent of process ``pid``, reports its state, and return its connection. Return None if it exits
         first.
         """
-        began, path = time.monotonic(), paths.AGENTS / f"{pid}.sock"
         while child in self.pids:
             if (link := self._guests.agent(pid)) is not None:
                 await link.known.wait()
                 if link.state is not None:
                     return link
-            elif os.access(path, os.F_OK):
-                self._guests.look()
-                if self._guests.agent(pid) is not None:
-                    continue
-            await asyncio.sleep(0.002 if time.monotonic() - began < 0.2 else 0.01)  # an idle node needs up to 0.1 s
+            await self._guests.look_for_agent(pid)
         return None
 
     def starting(self, pid: int) -> bool:
@@ -157,7 +150,7 @@ class Spawner:
         return helper in self.pids and helper not in self.idle
 
     def _environment(self) -> dict[str, str]:
-        env = {**os.environ, "MIG_NODE": json.dumps(dataclasses.asdict(self._me())), **self._faults}
+        env = {**os.environ, "MIG_NODE": json.dumps(self._me().to_map()), **self._faults}
         env.pop("NOTIFY_SOCKET", None)  # it is omdiscd that is ready, not its helpers
         return env
 
