@@ -32,9 +32,14 @@ def until_beat(now: float, interval: float) -> float:
     return rest if rest > interval / 8 else rest + interval
 
 
+def next_beat(interval: float, *, after_s: float = 0.0) -> float:
+    """Return the seconds until the :func:`beat` that is nearest to ``after_s`` seconds from now, but at least until the next one."""
+    return until_beat(asyncio.get_running_loop().time() + _PHASE, interval) + interval * max(0, round(after_s / interval) - 1)
+
+
 async def beat(interval: float) -> None:
     """Sleep until the next multiple of ``interval``, so that periodic tasks share one wakeup. Wakeups are most of an idle daemon's cost."""
-    await asyncio.sleep(until_beat(asyncio.get_running_loop().time() + _PHASE, interval))
+    await asyncio.sleep(next_beat(interval))
 
 
 @contextlib.asynccontextmanager
@@ -70,7 +75,7 @@ async def poll(condition: Callable[[], object], interval: float, event: asyncio.
     timer: asyncio.TimerHandle
 
     def schedule() -> asyncio.TimerHandle:
-        return loop.call_later(until_beat(loop.time() + _PHASE, interval), check)
+        return loop.call_later(next_beat(interval), check)
 
     def check() -> None:
         nonlocal timer

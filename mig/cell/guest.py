@@ -164,7 +164,7 @@ class Guest:
         rss = 0
         for p in self.pids():
             with contextlib.suppress(ProcessLookupError):
-                rss += procfs.status(p).rss
+                rss += procfs.rss(p)
         return rss
 
 

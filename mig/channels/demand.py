@@ -12,6 +12,8 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
+from mig.kernel import procfs
+
 SOME = 4096
 """Bytes to forward when the guest waits in a call such as poll that gives no size: the capacity of a terminal line."""
 O_NONBLOCK, O_ASYNC, O_ACCMODE = 0o4000, 0o20000, 3
@@ -91,28 +93,18 @@ def _descriptors(pid: int, matches: Matches) -> dict[int, int]:
 
 
 def _fdinfo_flags(pid: int, fd: int) -> int:
-    with open(f"/proc/{pid}/fdinfo/{fd}") as f:
-        for line in f:
-            if line.startswith("flags:"):
-                return int(line.split()[1], 8)
-    return 0
+    return int(procfs.read(f"/proc/{pid}/fdinfo/{fd}").partition(b"flags:")[2].split()[0], 8)
 
 
 def _sleeps(pid: int, tid: int) -> int:
-    with open(f"/proc/{pid}/task/{tid}/status", "rb") as f:  # its name may be any bytes
-        for line in f:
-            if line.startswith(b"voluntary_ctxt_switches:"):
-                return int(line.split()[1])
-    return 0
+    return int(procfs.status_lines(pid, b"voluntary_ctxt_switches", tid=tid)[0][0])
 
 
 def _waits(pid: int, tid: int, fds: set[int]) -> int:
     """Return how many bytes thread ``tid`` waits to read from one of ``fds``, or 0 if it is doing something else."""
-    with open(f"/proc/{pid}/task/{tid}/syscall") as f:
-        words = f.read().split()
-    if len(words) < 7:  # "running", or blocked outside a system call
+    if (call := procfs.syscall(pid, tid)) is None:
         return 0
-    nr, a = int(words[0]), [int(x, 16) for x in words[1:7]]
+    nr, a = call.nr, call.args
     if nr == READ:
         return a[2] if _fd(a[0]) in fds else 0
     if nr in (READV, PREADV2, TEE):

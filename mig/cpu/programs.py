@@ -63,9 +63,9 @@ class FeatureTracker:
 def _exec(pid: int) -> bytes:
     """Return an identifier of the process's current exec: its auxv, which ASLR makes unique. Forked children share their parent's."""
     try:
-        if int(Path(f"/proc/{pid}/personality").read_text(), 16) & _ADDR_NO_RANDOMIZE:
+        if int(procfs.read(f"/proc/{pid}/personality"), 16) & _ADDR_NO_RANDOMIZE:
             return os.urandom(16)  # nothing tells them apart
-        return Path(f"/proc/{pid}/auxv").read_bytes()
+        return procfs.read(f"/proc/{pid}/auxv")
     except (FileNotFoundError, ProcessLookupError):
         return b""  # it has ended
 

@@ -109,10 +109,13 @@ class OutsideHolders:
                 continue  # closed meanwhile
 
     def _is_irrelevant(self, pid: int) -> bool:
-        """Return whether ``pid`` is a file server that can have nothing of the tree. It has a descriptor for each file that it caches."""
+        """Return whether ``pid`` is a file server that can have nothing of the tree. It has a descriptor for each file that it caches.
+
+        The open file descriptions that its guest shares are found at the guest's agent.
+        """
         with contextlib.suppress(ProcessLookupError):
             if (status := procfs.status(pid)).uids[0] == 0:
-                wants_files = any(target.startswith("/") for target in (*self._by_name, *self._by_file, *self._unlinked))
+                wants_files = any(target.startswith("/") for target in (*self._by_name, *self._unlinked))
                 return status.name == STANDBY or (status.name == NAMES["mig.agent.fileserver"] and not wants_files)
         return False
 

@@ -18,6 +18,7 @@ ERROR, DONE = 2, 3
 NESTED = 0x8000
 _ANSWER_S = 10.0
 _MOST = 1 << 17
+_HEADER = struct.Struct("=IH2xI")  # length, type, sequence number
 _SO_SNDBUFFORCE, _SOL_NETLINK, _CAP_ACK = 32, 270, 10
 
 Message = tuple[int, int, bytes]
@@ -137,12 +138,12 @@ class Netlink:
             _check(content)
         return content
 
-    def dump(self, kind: int, body: bytes) -> list[tuple[int, bytes]]:
-        """Dump a kernel table, and return the type and payload of each message. Raises ``OSError``."""
+    def dump(self, kind: int, body: bytes, *, longer_than: int = -1) -> list[tuple[int, bytes]]:
+        """Dump a kernel table, and return the type and payload of each message with more bytes than ``longer_than``. Raises ``OSError``."""
         self._send(packed([(kind, REQUEST | DUMP, body)]))
         out: list[tuple[int, bytes]] = []
         while True:
-            for answer, _, content in _each(self.sock.recv(_MOST)):
+            for answer, _, content in _each(self.sock.recv(_MOST), longer_than):
                 if answer in (DONE, ERROR):
                     _check(content)
                     return out
@@ -154,10 +155,11 @@ def _check(content: bytes) -> None:
         raise OSError(error, os.strerror(error))
 
 
-def _each(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the type, sequence number and payload of each message in ``data``."""
-    at = 0
-    while at + 16 <= len(data):
-        size, kind, _, seq, _ = struct.unpack_from("=IHHII", data, at)
-        yield kind, seq, data[at + 16 : at + size]
-        at += max(16, (size + 3) & ~3)
+def _each(data: bytes, longer_than: int = -1) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the type, sequence number and payload of each message in ``data`` that is a status, or has a longer payload."""
+    at, last = 0, len(data) - 16
+    while at <= last:
+        size, kind, seq = _HEADER.unpack_from(data, at)
+        if size - 16 > longer_than or kind <= DONE:
+            yield kind, seq, data[at + 16 : at + size]
+        at += (size + 3) & ~3 if size > 16 else 16

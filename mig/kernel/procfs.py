@@ -11,6 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import NamedTuple
 
 O_CLOEXEC = 0o2000000
@@ -82,17 +83,16 @@ class Stat(NamedTuple):
         return bool(self.flags & 0x00000004)
 
 
+_STAT_NUMBERS = itemgetter(*(field - 3 for field in (4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 17, 19, 20, 22, 23, 24, 31, 32, 39)))
+"""Selects the fields of :class:`Stat` from ``ppid`` on, by their numbers in proc_pid_stat(5)."""
+
+
 def parse_stat(line: bytes) -> Stat:
     """Parse a line of /proc/PID/stat. The comm may contain spaces, parentheses and newlines, so it ends at the last ``)``."""
     head, _, tail = line.rpartition(b")")
     pid, _, comm = head.partition(b"(")
-    f = tail.split()
-    n = [0, *map(int, f[1:])]  # n[k] is field k + 3 of proc_pid_stat(5)
-    return Stat(
-        pid=int(pid), comm=os.fsdecode(comm), state=f[0].decode(), ppid=n[1], pgid=n[2], sid=n[3], tty_nr=n[4], tpgid=n[5],
-        flags=n[6], minflt=n[7], majflt=n[9], utime=n[11], stime=n[12], cutime=n[13], cstime=n[14], nice=n[16],
-        num_threads=n[17], start=n[19], vsize=n[20], rss=n[21], pending=n[28], blocked=n[29], processor=n[36],
-    )  # fmt: skip
+    fields = tail.split()
+    return Stat(int(pid), os.fsdecode(comm), fields[0].decode(), *map(int, _STAT_NUMBERS(fields)))
 
 
 def stat(pid: int, tid: int | None = None) -> Stat:
@@ -103,7 +103,7 @@ def stat(pid: int, tid: int | None = None) -> Stat:
 def state(pid: int) -> str | None:
     """Return the process's state letter (R S D T t Z …), or None if there is no such process."""
     try:
-        return stat(pid).state
+        return _read(pid, "stat").rpartition(b") ")[2][:1].decode()
     except ProcessLookupError:
         return None
 
@@ -166,11 +166,21 @@ def status(pid: int, tid: int | None = None) -> Status:
     )  # fmt: skip
 
 
-def inner(pid: int, tid: int | None = None) -> int:
-    """Return the ID of a process or thread in its innermost PID namespace. Ten times faster than :func:`status`."""
+def status_lines(pid: int, *keys: bytes, tid: int | None = None) -> list[list[bytes]]:
+    """Return the words of the status file's line for each key, none for a missing one. Ten times faster than :func:`status`."""
     text = _read(pid, "status" if tid is None else f"task/{tid}/status")
-    at = text.index(b"\nNSpid:") + 7
-    return int(text[at : text.index(b"\n", at)].split()[-1])
+    return [text.partition(b"\n%s:" % key)[2].partition(b"\n")[0].split() for key in keys]
+
+
+def inner(pid: int, tid: int | None = None) -> int:
+    """Return the ID of a process or thread in its innermost PID namespace."""
+    return int(status_lines(pid, b"NSpid", tid=tid)[0][-1])
+
+
+def rss(pid: int) -> int:
+    """Return the resident bytes of a process; 0 for a zombie."""
+    (words,) = status_lines(pid, b"VmRSS")
+    return int(words[0]) * 1024 if words else 0
 
 
 def outer_uid(pid: int, uid: int) -> int:
@@ -220,10 +230,10 @@ def threads(pid: int) -> list[int]:
     return sorted(tids, key=lambda t: t != pid)
 
 
-def children(pid: int) -> list[int]:
+def children(pid: int, *, has_threads: bool = True) -> list[int]:
     """Return the children of all threads of ``pid``. The result is exact only while those threads are stopped."""
     out: list[int] = []
-    for t in threads(pid):
+    for t in threads(pid) if has_threads else [pid]:
         try:
             out += map(int, _read(pid, f"task/{t}/children").split())
         except ProcessLookupError:

@@ -37,6 +37,7 @@ _DATA_HEAD, _DATA_TAIL = 1024, 1032
 _MAX_RECORD = 128
 """Bytes that a record may have overwritten before the ring's head includes it."""
 _libc = ctypes.CDLL(None, use_errno=True)
+_CPUS = range(os.sysconf("SC_NPROCESSORS_CONF"))
 _anchors: dict[str, int] | None = None
 _closing: deque[int] = deque()
 """The descriptors of :func:`close_later`, including the one that is being closed."""
@@ -206,13 +207,12 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
     fds: list[int] = []
     group = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
     flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
-    cpus = range(os.sysconf("SC_NPROCESSORS_CONF"))
     try:
         if _anchors is not None and event not in _anchors:
             disabled = _attributes(event, 0)
             if (fd := int(_libc.syscall(_NR_PERF_EVENT_OPEN, disabled, os.getpid(), -1, -1, ctypes.c_ulong(_PERF_FLAG_FD_CLOEXEC)))) >= 0:
                 _anchors[event] = fd
-        for target, cpu in [(group, cpu) for cpu in cpus] if threads is None else [(tid, -1) for tid in threads]:
+        for target, cpu in [(group, cpu) for cpu in _CPUS] if threads is None else [(tid, -1) for tid in threads]:
             fd = int(_libc.syscall(_NR_PERF_EVENT_OPEN, attr, target, cpu, -1, ctypes.c_ulong(flags)))
             if fd >= 0:
                 fds.append(fd)

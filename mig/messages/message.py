@@ -65,7 +65,12 @@ M = TypeVar("M", bound=Message)
 
 def read(m: Mapping[str, Any] | None, *known: type[M]) -> M | None:
     """Parse ``m`` as one of the ``known`` message classes; return None if it is none of them. Raises as :meth:`Message.from_map`."""
-    return next((kind.from_map(m) for kind in known if kind.op == m.get("op", "")), None) if m is not None else None
+    if m is not None:
+        op = m.get("op", "")
+        for kind in known:
+            if kind.op == op:
+                return kind.from_map(m)
+    return None
 
 
 _FIELDS: dict[type, tuple[tuple[str, str, Any], ...]] = {}

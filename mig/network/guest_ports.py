@@ -73,9 +73,10 @@ class GuestPorts:
     def added_to(self, network: HomesNetwork) -> HomesNetwork:
         """Return ``network`` with this guest's ports filled in, as its cell needs it."""
         assert self._lease is not None
-        pool = portset.ranges(self._lease.lent)
-        network = dataclasses.replace(network, private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses))
-        return dataclasses.replace(network, ports=self._lease.base, pool=pool, kept=self.kept.alone(), lost=sorted(self._lost))
+        return dataclasses.replace(
+            network, ports=self._lease.base, pool=portset.ranges(self._lease.lent), kept=self.kept.alone(), lost=sorted(self._lost),
+            private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses),
+        )  # fmt: skip
 
     def adjust(self, wanted: int | None = None) -> None:
         """Grow or shrink the lease. ``wanted`` is the number of ports that the guest needs, if that has changed."""

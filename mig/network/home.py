@@ -32,6 +32,7 @@ from mig.network.queue import ACCEPT, DROP, REPEAT
 from mig.network.rules import Connection, of_port
 from mig.network.wiring import Wiring, unable
 from mig.trust import links
+from mig.tasks import next_beat
 
 log = logging.getLogger(__name__)
 
@@ -196,7 +197,7 @@ class HomeNetwork:
                 self._ports.review(release=not self._offered, keep=self._epoch > 0)
                 self._sync()
         finally:
-            pause = max(_REVIEW_S, min(10 * _REVIEW_S, (time.thread_time() - began) / _SHARE))
+            pause = next_beat(_REVIEW_S, after_s=min(10 * _REVIEW_S, (time.thread_time() - began) / _SHARE))
             self._reviewing = asyncio.get_running_loop().call_later(pause, self._review)
 
     def _check_policy(self) -> None:

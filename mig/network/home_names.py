@@ -19,15 +19,18 @@ from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
 from mig.messages.home import InUse
 from mig.messages.migration import Taken
 from mig.network.used_ports import PortUsage, bind_tcp
+from mig.tasks import POLL_S, next_beat
 
 MOST, MOST_PORTS = 256, 1024
 """The maximum number of names, and of ports for each protocol. Each costs the keeper a descriptor."""
-_POLL_S, _SHARE = 0.2, 0.005
-"""Seconds between polls, lengthened to stay within this share of a CPU."""
+_SHARE = 0.005
+"""The share of a CPU that the polls may take."""
 _BOUND_POLL_S = 1.0
 _BY_FAMILY = 20
 _ESTABLISHED, _LISTEN = 1, 10
 _SHOW_NAME, _NAME, _SHUTDOWN, _RCV_SHUTDOWN = 1, 0, 6, 1
+_UNNAMED = 24
+"""Bytes of the description of a socket without a name, as most are."""
 _KERNELS = re.compile(rb"\0[0-9a-f]{5}")
 """The pattern of a name that the kernel has autobound for a client."""
 
@@ -83,11 +86,11 @@ async def follow(look: Callable[[], Taken], tell: Callable[[InUse], None], wante
         if (found := look()) != last:
             tell(InUse(taken=found))
             last = found
-        await asyncio.sleep(max(_POLL_S, (time.thread_time() - began) / _SHARE))
+        await asyncio.sleep(next_beat(POLL_S, after_s=(time.thread_time() - began) / _SHARE))
 
 
 def _names(link: Netlink, *, connections: bool) -> Iterator[tuple[tuple[bytes, int, bool, int], bool]]:
-    for _, m in link.dump(_BY_FAMILY, struct.pack("=B3xIII8x", socket.AF_UNIX, 0xFFFFFFFF, 0, _SHOW_NAME)):
+    for _, m in link.dump(_BY_FAMILY, struct.pack("=B3xIII8x", socket.AF_UNIX, 0xFFFFFFFF, 0, _SHOW_NAME), longer_than=_UNNAMED):
         kind, state = m[1], m[2]
         is_connection = state == _ESTABLISHED and kind != socket.SOCK_DGRAM  # an accepted one has its listener's name
         if is_connection and not connections:

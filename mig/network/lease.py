@@ -80,7 +80,7 @@ class Lease:
     def adjust(self, wanted: int) -> None:
         """Lend the guest's share, or ``wanted`` ports if that is more, as far as they are free.  A small difference changes nothing."""
         target, have = max(wanted, share(self._guests())), self.lent.bit_count()
-        if have < max(wanted, target * 4 // 5):
+        if have < max(wanted, target * 3 // 5):
             self._grow(target, 0)
         elif have > target * 9 // 8:
             self.recall(target)

@@ -116,7 +116,7 @@ class Jobs:
 
     def _save(self) -> None:
         temporary = self._file.with_suffix(".new")
-        temporary.write_text(json.dumps([dataclasses.asdict(j) for j in self.table.values()]))
+        temporary.write_text(json.dumps([j.to_map() for j in self.table.values()]))
         os.replace(temporary, self._file)
 
     def register(self, job: Job) -> None:

@@ -28,11 +28,12 @@ from mig.messages import children, home
 from mig.messages.children import AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
+from mig.tasks import POLL_S, next_beat
 
 log = logging.getLogger(__name__)
 
-_POLL_S, _RETRY_S = 0.25, 0.02
-"""Seconds between two passes over the deputies: to notice a SIGSTOP, and shortly after a scan that some deputies do not match yet."""
+_RETRY_S = 0.02
+"""Seconds between two passes over the deputies while some do not match the last scan. The usual passes only look for a SIGSTOP."""
 _RETRIES = 10
 _MOST_LISTED = 1024
 """How many children ``mosps`` lists for one guest."""
@@ -79,7 +80,7 @@ class Children:
             self._retries = self._retries - 1 if self._deputies.missing() else 0
             count = len(self._deputies.processes)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_S if self._retries > 0 else _POLL_S + count / 2000 if count else None):
+                async with asyncio.timeout(_RETRY_S if self._retries > 0 else next_beat(POLL_S, after_s=POLL_S + count / 2000) if count else None):
                     await self._due.wait()
 
     async def update(self) -> None:

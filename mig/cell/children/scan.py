@@ -70,8 +70,8 @@ def _is_stopped(stat: procfs.Stat) -> bool:
     """A SIGSTOP that is still pending counts, or home would continue the deputy that has just forwarded it."""
     if stat.state not in "RD":
         return stat.state == "T"
-    status = procfs.status(stat.pid)
-    return status.fields["State"].startswith("T") or bool(status.shd_pending >> (signal.SIGSTOP - 1) & 1)
+    state, pending = procfs.status_lines(stat.pid, b"State", b"ShdPnd")
+    return state[0] == b"T" or bool(int(pending[0], 16) >> (signal.SIGSTOP - 1) & 1)
 
 
 def _describe(stat: procfs.Stat, old: Process | None, *, same_ids: bool) -> Process:
