@@ -18,6 +18,7 @@ SOURCES = {
     "mig-cell": ("cell/namespaces/program.c", "cell/namespaces/create.c", "cell/namespaces/launch.c", "cell/namespaces/program.h"),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c", "mosrun_start.c", "mosrun.h"),
+    "step-start": ("step_start.c", "mosrun_start.c", "mosrun.h"),
     "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
     "sandbox.so": ("sandbox/preload.c",),
     "shim.so": ("criu/shim.c",),

@@ -9,6 +9,7 @@ from typing import NoReturn
 from mig.kernel import libc
 
 NAMES = {
+    "omdiscd.balance.exec_watch": "mig-exec-watch",
     "omdiscd.guests.forkserver": "mig-forkserver",
     "omdiscd.guests.holder": "mig-exec-holder",
     "omtools.metrics.exporter": "mig-exporter",

@@ -29,6 +29,7 @@ from mig.pool.timing import Timing
 from mig.tasks import beat, lasting, paced
 from mig.trust import keys, links, listening, store
 from omdiscd.balance.balancer import Balancer
+from omdiscd.balance.step_starts import StepStarts
 from omdiscd.balance.switches import Switches
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -146,6 +147,7 @@ class Daemon:
         self.admin = AdminOrders(config, self.blocks, self.evictor, self.events, self.me, self.peers.coming)
         self.peers.steer = RemoteAdmin(self.admin, self.discovery.nodes).serve
         self.queues = QueueBlocks(self.blocks, self.evictor, self.events, self.me().name)
+        self.step_starts = StepStarts(self.balancer, operations.starts)
         owner_ops = OwnerOperations(self.owner, self.evictor, self.admin, self.queues, self._keep_home)
         self.peers.invitations = Invitations(self.me, lambda: seal.keys if cluster else [])
         self.results = ResultFetcher(self.events)
@@ -207,7 +209,7 @@ class Daemon:
         background = (
             self.balancer.run, self._recover, self.evictor.run, self.stored.run, self.netwatch.run, self.facts.run, self.results.run,
             Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run, self.exporter.run,
-            self.services.run, self.balancer.spread_steps, _keep_sweeping,
+            self.services.run, self.balancer.spread_steps, self.step_starts.run, _keep_sweeping,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in pollers), *map(lasting, background))]
         waiting = asyncio.ensure_future(stop.wait())

@@ -17,6 +17,8 @@ Kind = tuple[int, str]
 
 MAX_AGE_S = 120.0
 """Seconds after its last step for which a history counts."""
+MIN_PLACED_S, MAX_PLACED_DRAG = 0.3, 0.25
+"""A shorter step takes less CPU time than the helpers of its start. One with more I/O needs the full cost model."""
 MAX_KINDS = 256
 _MAX_PAUSE = 64
 
@@ -35,6 +37,8 @@ class _History:
     pause: int = 0
     """How many more steps must end before the next prediction."""
     next_pause: int = SAMPLES
+    whole_drag: float = 1.0
+    """That of the last step that has stayed. Of the others only the beginning is known, in which a compiler reads its headers."""
 
 
 class StepHistory:
@@ -43,12 +47,14 @@ class StepHistory:
     def __init__(self) -> None:
         self._kinds: dict[Kind, _History] = {}
 
-    def add(self, now: float, kind: Kind, step: Step) -> None:
+    def add(self, now: float, kind: Kind, step: Step, *, has_stayed: bool = True) -> None:
         """Record a step that has ended."""
         history = self._kinds.pop(kind, None)
         if history is None or now - history.updated_at > MAX_AGE_S:
             history = _History()
         history.steps.append(step)
+        if has_stayed:
+            history.whole_drag = step.drag
         history.updated_at, history.pause = now, max(0, history.pause - 1)
         self._kinds[kind] = history
         if len(self._kinds) > MAX_KINDS:
@@ -70,3 +76,9 @@ class StepHistory:
             return None
         lengths = [step.cpu_s for step in history.steps]
         return Step(min(statistics.fmean(lengths), 2 * min(lengths)), max(step.drag for step in history.steps))
+
+    def predict_placed(self, now: float, kind: Kind) -> Step | None:
+        """Return the next step if starting it on any node with less load pays, else None."""
+        if (step := self.predict(now, kind)) is None or step.cpu_s < MIN_PLACED_S or self._kinds[kind].whole_drag > MAX_PLACED_DRAG:
+            return None
+        return Step(step.cpu_s, self._kinds[kind].whole_drag)

@@ -25,7 +25,7 @@ from mig.records import record
 
 FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT, FAN_UNLIMITED_QUEUE, FAN_UNLIMITED_MARKS = 0x1, 0x2, 0x4, 0x10, 0x20
 FAN_MARK_ADD, FAN_MARK_REMOVE = 0x1, 0x2
-FAN_CLOSE_WRITE, FAN_CLOSE_NOWRITE, FAN_Q_OVERFLOW, FAN_OPEN_PERM = 0x8, 0x10, 0x4000, 0x10000
+FAN_CLOSE_WRITE, FAN_CLOSE_NOWRITE, FAN_Q_OVERFLOW, FAN_OPEN_PERM, FAN_OPEN_EXEC_PERM = 0x8, 0x10, 0x4000, 0x10000, 0x40000
 FAN_CLOSE = FAN_CLOSE_WRITE | FAN_CLOSE_NOWRITE
 FAN_CLASS_PRE_CONTENT = 0x8
 FAN_ALLOW, FAN_DENY, FAN_ERRNO_SHIFT = 1, 2, 24
@@ -181,9 +181,9 @@ class Openers:
         if self.fd < 0:
             oserror("fanotify_init")
 
-    def watch(self, path: str) -> None:
-        """Report every open and close of this file, including our own."""
-        if _libc.fanotify_mark(self.fd, FAN_MARK_ADD, FAN_OPEN_PERM | FAN_CLOSE, AT_FDCWD, path.encode()) < 0:
+    def watch(self, path: str, mask: int = FAN_OPEN_PERM | FAN_CLOSE) -> None:
+        """Report every open and close of this file, or the events ``mask``, including our own."""
+        if _libc.fanotify_mark(self.fd, FAN_MARK_ADD, mask, AT_FDCWD, os.fsencode(path)) < 0:
             oserror("fanotify_mark", path)
 
     def forget(self, path: str) -> None:
@@ -199,7 +199,7 @@ class Openers:
         out, at = [], 0
         while at + _EVENT.size <= len(data):
             length, _, _, _, mask, fd, pid = _EVENT.unpack_from(data, at)
-            out.append(Event(fd, pid, bool(mask & FAN_OPEN_PERM), bool(mask & FAN_CLOSE_WRITE)))
+            out.append(Event(fd, pid, bool(mask & (FAN_OPEN_PERM | FAN_OPEN_EXEC_PERM)), bool(mask & FAN_CLOSE_WRITE)))
             at += length
         return out
 

@@ -53,7 +53,7 @@ def take_link(pid: int, fd: int) -> socket.socket | None:
         link = socket.socket(fileno=copy)
         on_failure.pop_all()
         on_failure.enter_context(link)
-        if (link.family, link.type) == (socket.AF_UNIX, socket.SOCK_SEQPACKET) and _maker(link)[0] == pid and _is_plain(pid):
+        if (link.family, link.type) == (socket.AF_UNIX, socket.SOCK_SEQPACKET) and _maker(link)[0] == pid and is_plain(pid):
             link.setblocking(False)
             on_failure.pop_all()
             return link
@@ -66,13 +66,14 @@ def _maker(link: socket.socket) -> tuple[int, int, int]:
     return pid, uid, gid
 
 
-def _is_plain(pid: int) -> bool:
+def is_plain(pid: int, *, is_traced: bool = False) -> bool:
+    """Return whether a start by exec preserves all that /proc shows of a process. ``is_traced``: by the caller. Raises ``OSError``."""
     status, st = procfs.status(pid), procfs.stat(pid)
     if rights.common_groups([status]) is None or len(status.groups) > _MAX_GROUPS:
         return False
     if rights.words(rights.of(pid, status)) or sandbox.is_enforced(sandbox.security_label(pid)):
         return False
-    if status.threads > 1 or procfs.children(pid) or status.tracer or status.seccomp or status.no_new_privs:
+    if status.threads > 1 or procfs.children(pid) or (status.tracer and not is_traced) or status.seccomp or status.no_new_privs:
         return False
     if status.sig_pending or status.shd_pending or (st.tty_nr and (st.sid == pid or pts_index(st.tty_nr) < 0)):
         return False

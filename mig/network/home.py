@@ -31,8 +31,8 @@ from mig.network.ports import Question
 from mig.network.queue import ACCEPT, DROP, REPEAT
 from mig.network.rules import Connection, of_port
 from mig.network.wiring import Wiring, unable
-from mig.trust import links
 from mig.tasks import next_beat
+from mig.trust import links
 
 log = logging.getLogger(__name__)
 

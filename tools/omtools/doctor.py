@@ -59,6 +59,7 @@ def diagnose() -> list[Check]:
         _program("pump.so"),
         _program("relay"),
         _program("pages.so"),
+        _program("step-start", "the steps of a job move only after they have started, which is slower"),
         _program("mospam", "logins are not reported to omdiscd"),
         _memory(),
         *_port(),

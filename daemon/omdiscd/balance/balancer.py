@@ -88,6 +88,11 @@ class Balancer:
     def _is_enabled(self) -> bool:
         return self.config.auto != "none" and not self.switches.quiet
 
+    @property
+    def moves_steps(self) -> bool:
+        """Whether the steps of jobs and guests move before their age shows that it pays."""
+        return self._is_enabled and self.policy.priced
+
     def situation(self) -> Situation:
         """Return the policy's input: this node, the other nodes and the candidates, as known now."""
         k, mem = self.mover.leaving()
@@ -109,7 +114,7 @@ class Balancer:
 
     async def spread_parts(self) -> None:
         """Run a round for the children of guests alone, on live loads: a node's advertised load takes seconds to fall when a step ends."""
-        if not (self._is_enabled and self.policy.priced and self.candidates.have_children_changed()):
+        if not (self.moves_steps and self.candidates.have_children_changed()):
             return
         is_crowded = self.sampler.loads.local - self.mover.leaving()[0] > self.sampler.info.cpus
         if is_crowded and self._active() < self.config.transfers and (parts := self.candidates.parts()):
@@ -127,7 +132,7 @@ class Balancer:
                 self.jobs.added.clear()
                 sampled_at = time.monotonic() + 2 * self.config.sample_s
             is_new, cpus = time.monotonic() < sampled_at, self.sampler.info.cpus
-            if not (self._is_enabled and self.policy.priced and self.jobs.table and (is_new or self.sampler.runnable > cpus)):
+            if not (self.moves_steps and self.jobs.table and (is_new or self.sampler.runnable > cpus)):
                 steps.clear()
                 with contextlib.suppress(TimeoutError):
                     await wait_for(self.jobs.added.wait(), self.config.sample_s if self.jobs.table else None)
@@ -136,7 +141,7 @@ class Balancer:
             steps.scan()
             runnable = self._runnable_now()
             found = self.candidates.young_steps(runnable) if runnable > cpus and self._active() < self.config.transfers else []
-            pause = max(_STEPS_S, (time.thread_time() - began) / _STEPS_SHARE)
+            pause = max(_STEPS_RETRY_S if steps.are_placed() else _STEPS_S, (time.thread_time() - began) / _STEPS_SHARE)
             if found and ({c.pid for c in found} - considered or time.monotonic() >= retry_at):
                 considered, retry_at, others = {c.pid for c in found}, time.monotonic() + _STEPS_RETRY_S, await self._live_views()
                 me = replace(self.sampler.mine(), k=runnable)
@@ -165,7 +170,7 @@ class Balancer:
     async def _start(self, x: Enact, to: NodeInfo) -> bool:
         """Reserve capacity on ``to`` and start the move in the background. Return False if the process cannot move or ``to`` refuses."""
         c = x.candidate
-        if await self.candidates.cannot(c.pid):
+        if not self.candidates.steps.is_known_movable(c.pid) and await self.candidates.cannot(c.pid):  # its agent inspects it in any case
             return False
         refused, _ = await self.targets.reserve(to, self._reservation_key(c.pid), c.k, c.rss)
         if refused:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import Counter
 from dataclasses import replace
 
 from mig.config import Config
 from mig.economy.judge import DRAG_MAX, NEW_S, Candidate
+from mig.economy.steps import Kind
 from mig.errors import BadInput, MigError
 from mig.inspect.facts import gather
 from mig.kernel import procfs
@@ -21,7 +21,8 @@ from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.load.procscan import TICK, Process
 from omdiscd.load.sampler import Sampler
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
 
 CPU_BOUND = 0.6
@@ -79,8 +80,7 @@ class Candidates:
     def leaving(self, pid: int) -> None:
         """Record that a move of ``pid`` begins."""
         self._forecasts.ignore_exit(pid)
-        if (step := self.steps.running.get(pid)) is not None:
-            step.has_left = True
+        self.steps.begin_move(pid)
 
     def moved(self, pid: int, start: int) -> None:
         """Start the cooldown of a process that has just been moved."""
@@ -121,23 +121,27 @@ class Candidates:
 
     def young_steps(self, runnable: float) -> list[Candidate]:
         """Return the steps that have most of their work ahead, and would reach ``min_age_s`` among ``runnable`` threads here."""
-        me, found = self.sampler.info, []
-        busy = Counter(d.job.pid for d in self.steps.running.values() if d.is_runnable)
-        for d in self.steps.running.values() if not (self.switches.stay or self.switches.lstay) else ():
+        me, placed, found = self.sampler.info, self.steps.placed(), []
+        for d in self.steps.running.values():
             if not d.is_runnable or d.has_left or (step := self.steps.predict(d.pid)) is None or not _STARTUP_S <= d.cpu_s < step.cpu_s / 2:
                 continue
-            if step.cpu_s * max(1.0, runnable / me.cpus) < self.config.min_age_s or d.comm in self.config.never:
+            if step.cpu_s * max(1.0, runnable / me.cpus) < self.config.min_age_s or not self.may_leave(d.kind):
                 continue
-            if d.job.placed and busy[d.job.pid] == 1 and step.cpu_s < NEW_S:
-                continue  # starting the next such job on a node that has become idle is cheaper than this move
-            if d.pid not in self.reasons and self._is_admitted(d.job.uid):
+            if d.pid in placed and step.cpu_s < NEW_S:
+                continue  # starting the next one on a node that has become idle is cheaper than this move
+            if d.pid not in self.reasons:
                 found.append(
                     Candidate(
-                        d.pid, d.comm, step.cpu_s, d.rss, only=self._only(d.pid, d.job), home=me.name, drag=step.drag,
+                        d.pid, d.comm, step.cpu_s, d.rss, only=self.allowed_nodes(d.pid, d.job), home=me.name, drag=step.drag,
                         dirty=self.mover.targets.measured.dirty, remaining_s=step.cpu_s - d.cpu_s,
                     )
                 )  # fmt: skip
         return found
+
+    def may_leave(self, kind: Kind) -> bool:
+        """Return whether the switches and the configuration let steps of this kind leave."""
+        uid, comm = kind
+        return not (self.switches.stay or self.switches.lstay or comm in self.config.never) and self._is_admitted(uid)
 
     def have_children_changed(self) -> bool:
         """Return whether a child of another node's guest has recently started or exited here. A part's exit ends its reverse deputy."""
@@ -181,7 +185,7 @@ class Candidates:
     def _steps(self, name: str, tops: list[Process], home: str) -> list[Candidate]:
         """Return candidates for those subtrees of a guest that are old enough, of the ones whose busiest process is called ``name``."""
         dirty, least = self.mover.targets.measured.dirty, self.config.min_age_s
-        steps = [replace(self.mover.candidate(p.pid, p.comm, only=self._only(p.pid, None)), home=home, dirty=dirty) for p in tops]
+        steps = [replace(self.mover.candidate(p.pid, p.comm, only=self.allowed_nodes(p.pid, None)), home=home, dirty=dirty) for p in tops]
         lifetimes = self._forecasts.lifetimes(name)
         length, found = step_length([c.cpu_s for c in steps], lifetimes), []
         for p, c in zip(tops, steps, strict=True):
@@ -197,7 +201,7 @@ class Candidates:
     def one(self, pid: int, comm: str) -> Candidate:
         """Return the measurements of process ``pid`` as the policy sees them."""
         job = self.jobs.of(pid, self.sampler.table.ancestors(pid))
-        c = self.mover.candidate(pid, comm, placed=bool(job and job.placed), only=self._only(pid, job))
+        c = self.mover.candidate(pid, comm, placed=bool(job and job.placed), only=self.allowed_nodes(pid, job))
         keeper = self.guests.keeper(pid)
         home = keeper.state.home if keeper and keeper.state else self.sampler.info.name
         c = replace(c, home=home, drag=self._drag(keeper, c.threads), dirty=self.mover.targets.measured.dirty)
@@ -214,7 +218,7 @@ class Candidates:
     def _is_drawn_home(self, c: Candidate) -> bool:
         return c.drag >= _MIN_DRAG and c.home != self.sampler.info.name
 
-    def _only(self, pid: int, job: Job | None) -> frozenset[str]:
+    def allowed_nodes(self, pid: int, job: Job | None) -> frozenset[str]:
         """Return the names of the nodes to which process ``pid`` may move; empty means any node."""
         allowed, me = frozenset(job.nodes if job else ()), self.mover.targets.me()
         if all(n.can == me.can for n in self.mover.targets.open()):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 
 from mig.economy import forecast
@@ -11,12 +13,15 @@ from mig.economy.steps import Kind, Step, StepHistory
 from mig.kernel import procfs
 from mig.model import GuestState
 from mig.records import record
+from omdiscd.balance.exec_watch import Program
 from omdiscd.balance.forecasts import usage_of
 from omdiscd.load.procscan import PAGE, TICK
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 
 _IO_EVERY_S = 0.1
 """CPU seconds of a process between two readings of its I/O counters."""
+_MAX_MOVABLE = 8
 
 
 @record()
@@ -34,6 +39,10 @@ class Descendant:
     drag: float = 0.0
     drag_at_s: float = 0.0
     has_left: bool = False
+    is_placed: bool = False
+    """Whether its node was chosen at its exec."""
+    program: Program | None = None
+    """What it ran when its move began."""
 
     @property
     def kind(self) -> Kind:
@@ -48,6 +57,10 @@ class Steps:
         self.history = StepHistory()
         self.running: dict[int, Descendant] = {}
         self._away: dict[int, Descendant] = {}
+        self.movable: dict[Kind, Program] = {}
+        """The latest kinds whose last move has succeeded, each with the program of that step."""
+        self.changed = asyncio.Event()
+        """Set when a step has ended or moved."""
 
     def scan(self) -> None:
         """Update :attr:`running`, and record the processes that have ended."""
@@ -58,17 +71,40 @@ class Steps:
         for d in before.values():
             if self.running.get(d.pid) is not d and not (d.has_left or self._is_guest(d.pid) or _exists(d)):
                 self.history.add(now, d.kind, Step(d.cpu_s, d.drag))
+                self.changed.set()
+
+    def add(self, d: Descendant) -> None:
+        """Record a step that was caught at its exec."""
+        self.running[d.pid] = d
+
+    def begin_start(self, d: Descendant) -> None:
+        """Record that such a step is being started on another node. A short one may end before that is known to have succeeded."""
+        d.has_left, self._away[d.pid] = True, d
+
+    def begin_move(self, pid: int) -> None:
+        """Record that a move of process ``pid`` begins, if it is a job's descendant."""
+        if (d := self.running.get(pid)) is not None:
+            d.has_left = True
+            with contextlib.suppress(OSError):  # it has exited
+                d.program = Program.of(pid)
 
     def note_move(self, d: Descendant, *, has_arrived: bool) -> None:
         """Record the outcome of a step's move."""
         self.history.note_move(d.kind, has_arrived=has_arrived)
-        if has_arrived and not d.has_children and self._is_guest(d.pid):
-            self._away[d.pid] = d
+        self.movable.pop(d.kind, None)
+        self._away.pop(d.pid, None)
+        self.changed.set()
+        if has_arrived and not d.has_children:
+            if self._is_guest(d.pid):
+                self._away[d.pid] = d
+            if d.program is not None:
+                self.movable = dict([*self.movable.items(), (d.kind, d.program)][-_MAX_MOVABLE:])
 
     def on_agent_gone(self, pid: int, state: GuestState | None) -> None:
         """Record a step that has ended as a guest. The first steps of a job often all do."""
         if (d := self._away.pop(pid, None)) is not None and state is not None and state.start == d.start:
-            self.history.add(time.monotonic(), d.kind, Step(max(d.cpu_s, state.cpu_s), d.drag))
+            self.history.add(time.monotonic(), d.kind, Step(max(d.cpu_s, state.cpu_s), d.drag), has_stayed=False)
+            self.changed.set()
 
     def clear(self) -> None:
         """Forget the running processes, because no scans follow for a while."""
@@ -80,13 +116,28 @@ class Steps:
             return None
         return step if d.cpu_s < 2 * step.cpu_s else None
 
+    def is_known_movable(self, pid: int) -> bool:
+        """Return whether process ``pid`` is a step, and the last move of one of its kind has succeeded."""
+        return self.predict(pid) is not None and self.running[pid].kind in self.movable
+
+    def are_placed(self) -> bool:
+        """Return whether there are busy steps, and all of them were placed."""
+        return 0 < len(self.placed()) == sum(d.is_runnable for d in self.running.values())
+
+    def placed(self) -> set[int]:
+        """Return the busy steps whose node was chosen at their exec, or by ``mosrun`` for a job that has no other."""
+        busy = [d for d in self.running.values() if d.is_runnable]
+        counts = Counter(d.job.pid for d in busy)
+        return {d.pid for d in busy if d.is_placed or (d.job.placed and counts[d.job.pid] == 1)}
+
     def _descendants(self, job: Job, before: dict[int, Descendant]) -> Iterator[Descendant]:
         todo = _children(job.pid)
         while todo:
             if (pid := todo.pop()) in self._jobs.table or self._is_guest(pid):
                 continue
             with contextlib.suppress(ProcessLookupError):
-                st, children = procfs.stat(pid), _children(pid)
+                st = procfs.stat(pid)
+                children = procfs.children(pid, has_threads=st.num_threads > 1)
                 d = known if (known := before.get(pid)) is not None and known.start == st.start else Descendant(pid, st.start, job)
                 d.comm, d.cpu_s, d.rss = st.comm, (st.utime + st.stime) * TICK, st.rss * PAGE
                 d.is_runnable, d.has_children = st.state == "R", bool(children)

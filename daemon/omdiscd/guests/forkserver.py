@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 MODULES = (
     "mig.agent.main", "mig.agent.agent", "mig.agent.move.crash_recovery", "mig.agent.fileserver", "mig.cell.keeper", "mig.criu.dump_helper",
     "mig.deputy.convert_main", "mig.memory.inject", "mig.memory.pager_main", "mig.memory.source_main", "omdiscd.guests.holder",
-    "mig.cell.checkpoint_keeper", "mig.guard.send_checkpoint",
+    "mig.cell.checkpoint_keeper", "mig.guard.send_checkpoint", "omdiscd.balance.exec_watch",
 )  # fmt: skip
 _PACKET, _FDS = 65536, 16
 _IDLE = 19

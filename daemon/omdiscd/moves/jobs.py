@@ -1,17 +1,15 @@
-"""Jobs, the processes that ``mosrun`` started. Their table is saved in the runtime directory, so it survives a restart of omdiscd."""
+"""Keeps the table of jobs (:mod:`omdiscd.moves.job_table`), and starts them on their nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import dataclasses
-import json
 import logging
 import os
 import signal
 import socket
 from collections.abc import Awaitable, Callable
-from dataclasses import field
 from typing import Any
 
 from mig import paths, timeouts
@@ -20,51 +18,20 @@ from mig.errors import CannotMove, MigError, OutcomeUnknown
 from mig.kernel import hierarchies
 from mig.kernel.cgroup import Cgroup
 from mig.migration import starter
-from mig.model import GuestState, Mapped, NodeInfo
-from mig.records import record
+from mig.model import GuestState, NodeInfo
 from mig.tasks import beat, wait_for
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.procscan import runs
+from omdiscd.moves import job_table
+from omdiscd.moves.job_table import Job
 from omdiscd.moves.mover import STARTING, Mover
 
 log = logging.getLogger(__name__)
 
 _UNSAVED_S = 2.0
 _CHOSEN = "mosrun chose its node"
-
-
-@record()
-class Job(Mapped):
-    """A process that ``mosrun`` started, with its options.
-
-    ``nodes`` are the only nodes that it may run on (empty: any). ``save_s``, ``strict``, ``keep``, ``queued`` and ``replica`` are as in
-    :class:`mig.messages.control.Flags`; ``guarded`` is a :class:`mig.guard.state.Guarded` as a map.
-    """
-
-    pid: int
-    start: int
-    uid: int
-    comm: str = ""
-    home: bool = False
-    locked: bool = False
-    placed: bool = False
-    quiet: bool = False
-    nodes: list[str] = field(default_factory=list)
-    save_s: float = 0.0
-    strict: bool = False
-    guarded: dict[str, Any] = field(default_factory=dict)
-    keep: int = 0
-    queued: bool = False
-    replica: str = ""
-    children: bool = False
-    """Whether the balancer moves only its descendants."""
-
-    @property
-    def flags(self) -> dict[str, Any]:
-        """Return the placement options that are restored when the job is recovered from a checkpoint."""
-        return {name: getattr(self, name) for name in ("home", "locked", "placed", "quiet", "nodes", "queued", "replica")}
 
 
 class Jobs:
@@ -75,8 +42,7 @@ class Jobs:
         self.added = asyncio.Event()
         """Set for each new job, and cleared by the balancer."""
         self.table: dict[int, Job] = {}
-        self._file = paths.RUN / "jobs.json"
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Future[Any]] = set()
         self._held = set[int]()
         mover.checkpoints = self._checkpoints
         mover.guests.on_renamed = self._rename
@@ -99,11 +65,9 @@ class Jobs:
         """Load the job table that an earlier omdiscd saved since the last boot."""
         with contextlib.suppress(FileNotFoundError):
             try:
-                for m in json.loads(self._file.read_text()):
-                    j = Job.from_map(m)
-                    self.table[j.pid] = j
+                self.table |= job_table.load()
             except (ValueError, TypeError) as e:
-                log.warning("%s is not readable, earlier jobs are forgotten: %s", self._file, e)
+                log.warning("%s is not readable, earlier jobs are forgotten: %s", paths.RUN / job_table.FILE, e)
         self.sweep()
 
     def sweep(self) -> None:
@@ -115,9 +79,7 @@ class Jobs:
             self._save()
 
     def _save(self) -> None:
-        temporary = self._file.with_suffix(".new")
-        temporary.write_text(json.dumps([j.to_map() for j in self.table.values()]))
-        os.replace(temporary, self._file)
+        job_table.save(self.table)
 
     def register(self, job: Job) -> None:
         """Add or replace a job."""
@@ -176,27 +138,36 @@ class Jobs:
         """
         await self.spawner.ready()
         link = starter.take_link(job.pid, offer) if offer >= 0 and to.starts and not job.save_s else None
-        task = asyncio.ensure_future(await self._hold(job, to) if link is None else self._start_by_exec(job, to, link))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._track(await self._hold(job, to) if link is None else self._start_by_exec(job.pid, to, link, _CHOSEN))
 
-    async def _start_by_exec(self, job: Job, to: NodeInfo, link: socket.socket) -> None:
+    async def start_step(self, pid: int, to: NodeInfo, link: socket.socket, reason: str) -> bool:
+        """Start the descendant of a job that offers ``link`` on ``to``, and return whether it has arrived."""
+        return bool(await self._track(self._start_by_exec(pid, to, link, reason, auto=True)))
+
+    def _track(self, start: Awaitable[Any]) -> asyncio.Future[Any]:
+        self._tasks.add(task := asyncio.ensure_future(start))
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _start_by_exec(self, pid: int, to: NodeInfo, link: socket.socket, reason: str, *, auto: bool = False) -> bool:
         with link:
             try:
-                await self.mover.move(self.mover.subject(job.pid), to, reason=_CHOSEN, starter=link)
-                log.info("job %d (%s) started on %s", job.pid, job.comm, to.name)
+                await self.mover.move(subject := self.mover.subject(pid), to, reason=reason, auto=auto, starter=link)
+                log.info("job %d (%s) started on %s", pid, subject.comm, to.name)
+                return True
             except OutcomeUnknown as e:
-                log.error("job %d: %s", job.pid, e)  # its agent resolves that
+                log.error("job %d: %s", pid, e)  # its agent resolves that
             except (MigError, OSError) as e:
                 if await _release(link):
-                    self._report_at_home(job, to, e)
+                    self._report_at_home(pid, to, e)
                 else:
-                    log.warning("job %d has ended during its start: %s", job.pid, e)
+                    log.warning("job %d has ended during its start: %s", pid, e)
+        return False
 
-    def _report_at_home(self, job: Job, to: NodeInfo, e: MigError | OSError) -> None:
-        log.warning("job %d starts at home: %s", job.pid, e)
+    def _report_at_home(self, pid: int, to: NodeInfo, e: MigError | OSError) -> None:
+        log.warning("job %d starts at home: %s", pid, e)
         reasons = "; ".join(getattr(e, "reasons", []))
-        self.events.add("job", pid=job.pid, home=self._me().name, to=to.name, outcome="starts at home", reason=reasons or str(e))
+        self.events.add("job", pid=pid, home=self._me().name, to=to.name, outcome="starts at home", reason=reasons or str(e))
 
     async def _hold(self, job: Job, to: NodeInfo) -> Awaitable[None]:
         """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then."""
@@ -245,7 +216,7 @@ class Jobs:
             hand_over()  # it must stay frozen: its copy may run
             log.error("job %d: %s", job.pid, e)
         except (MigError, OSError) as e:
-            self._report_at_home(job, to, e)
+            self._report_at_home(job.pid, to, e)
             if holder in self.spawner.pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(holder, signal.SIGKILL)

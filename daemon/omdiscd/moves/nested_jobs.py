@@ -10,7 +10,8 @@ from mig import timeouts
 from mig.errors import BadInput
 from mig.messages.orders import Lock
 from mig.model import NodeInfo
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover, Subject
 
 _POLL_S = 0.02

@@ -24,7 +24,8 @@ from omdiscd.failover.guards import Guards, guarded
 from omdiscd.failover.results import ResultFetcher
 from omdiscd.guests.registry import Link
 from omdiscd.guests.spawn import Spawner
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import at_home
 from omdiscd.requests.control import Call, Handler

@@ -30,7 +30,8 @@ from omdiscd.gossip.discovery import Discovery
 from omdiscd.guests.registry import Guests
 from omdiscd.load.procscan import runs
 from omdiscd.moves import nested_jobs
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import check_memory
 from omdiscd.moves.short_jobs import ShortJobs

@@ -12,7 +12,8 @@ from omdiscd.balance.switches import WORDS, Switches
 from omdiscd.events import Events
 from omdiscd.load import resources
 from omdiscd.load.sampler import Sampler
-from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.job_table import Job
+from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
 from omdiscd.requests.control import Call, Handler
 

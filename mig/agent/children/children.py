@@ -79,8 +79,9 @@ class Children:
             await self.update()
             self._retries = self._retries - 1 if self._deputies.missing() else 0
             count = len(self._deputies.processes)
+            pause = next_beat(POLL_S, after_s=POLL_S + count / 2000) if count else None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_S if self._retries > 0 else next_beat(POLL_S, after_s=POLL_S + count / 2000) if count else None):
+                async with asyncio.timeout(_RETRY_S if self._retries > 0 else pause):
                     await self._due.wait()
 
     async def update(self) -> None:

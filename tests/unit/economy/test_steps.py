@@ -46,3 +46,17 @@ def test_the_history_is_bounded():
     for n in range(MAX_KINDS):
         made.add(0.0, (n, "other"), Step(1, 0.0))
     assert made.predict(0.0, CC) is None
+
+
+def test_steps_are_placed_only_while_they_are_long_and_a_whole_one_had_little_io() -> None:
+    past = history()
+    for _ in range(3):
+        past.add(0, CC, Step(1.0, 0.5), has_stayed=False)
+    assert past.predict_placed(0, CC) is None
+    past.add(0, CC, Step(1.0, 0.1))
+    assert past.predict_placed(0, CC) == Step(1.0, 0.1)
+    past.add(0, CC, Step(1.0, 0.4))
+    assert past.predict_placed(0, CC) is None
+    past.add(0, CC, Step(1.0, 0.0))
+    past.add(0, CC, Step(0.05, 0.0), has_stayed=False)
+    assert past.predict_placed(0, CC) is None

@@ -23,6 +23,7 @@ _FLAGS: dict[str, tuple[str, ...]] = {
     "deputy-reverse": _NO_LIBC,
     "deputy-spawn": _NO_LIBC,
     "mig-cell": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
+    "step-start": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mosrun": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "pump.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-fstack-protector-strong", "-Wl,-z,relro,-z,now"),
