@@ -262,8 +262,10 @@ int main(int argc, char **argv)
 	o.link = is_placed ? offer_start(program, argv + i) : -1;
 	if (!sigaction(SIGINT, NULL, &old) && old.sa_handler != SIG_IGN)
 		sigaction(SIGINT, &act, NULL);
-	if (!register_job(&o, argv + i, is_placed ? -1 : SOON))
+	if (!register_job(&o, argv + i, is_placed ? -1 : SOON)) {
+		withdraw_start(o.link);
 		leave_it(argv);
+	}
 	sigaction(SIGINT, &old, NULL);
 	if (o.link >= 0)
 		await_start(o.link, program, argv + i);

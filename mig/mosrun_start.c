@@ -94,8 +94,15 @@ int offer_start(const char *program, char **argv)
 	if (send(link[0], &packet, at - (char *)&packet, MSG_DONTWAIT) < 0) /* atomic: a packet */
 		return -1;
 	prctl(PR_SET_NAME, base_name(program));
+	set_mask(blocked | 1UL << (SIGCONT - 1)); /* if we are stopped from now on, the guest is stopped too, and needs this signal */
 	our_end = link[0];
 	return link[1];
+}
+
+void withdraw_start(int offer)
+{
+	if (offer >= 0)
+		set_mask(blocked);
 }
 
 /* Return the arguments as ps would show them: the kernel puts a script's interpreter, with at most one argument, before its path. */
@@ -152,7 +159,6 @@ void await_start(int offer, const char *program, char **argv)
 	int order, binary = -1, is_committed = 0;
 
 	close(offer);
-	set_mask(blocked | 1UL << (SIGCONT - 1)); /* if we are stopped meanwhile, the guest is stopped too, and needs this signal */
 	while ((order = next_order(&binary)) == COMMIT || order == ROLLBACK)
 		if ((is_committed = order == COMMIT))
 			set_mask(~0UL);

@@ -36,7 +36,7 @@ def redirect(pid: int, let_exec: Callable[[], None], is_wanted: Callable[[], boo
         let_exec()
         tracee.wait_stop()
         registers = tracee.getregs()
-        if (registers.orig_rax, registers.rax) != (NR["execve"], 0) or not is_wanted() or not starter.is_plain(pid, is_traced=True):
+        if (registers.orig_rax, registers.rax) != (NR["execve"], 0) or not starter.is_plain(pid, is_traced=True) or not is_wanted():
             return None
         if not (name := _lasting_name(pid)):
             return None

@@ -55,7 +55,7 @@ def outcome(process):
 
 
 @contextlib.contextmanager
-def caught(place, line, *, is_wanted=True):
+def caught(place, line, *, is_wanted=lambda process: True):
     """Yield the process, and the finished future of its redirection."""
     with contextlib.ExitStack() as stack:
         with ThreadPoolExecutor(1) as pool, contextlib.closing(openers.Openers()) as events:
@@ -66,7 +66,7 @@ def caught(place, line, *, is_wanted=True):
             (event,) = events.read()
             allow = Once(lambda: events.allow(event.fd))
             tracer = pool.submit(lambda: os.readlink("/proc/thread-self")).result().rpartition("/")[2]
-            result = pool.submit(redirect_exec.redirect, process.pid, allow, lambda: is_wanted)
+            result = pool.submit(redirect_exec.redirect, process.pid, allow, lambda: is_wanted(process))
             until(lambda: allow.made or b"ptrace" in procfs.read(f"/proc/self/task/{tracer}/wchan"))  # an interpreter's open holds a lock
             allow()
             result.exception(60)
@@ -102,7 +102,7 @@ def test_an_unsuitable_process_makes_no_offer(place, line):
 
 
 def test_an_unwanted_process_makes_no_offer(place):
-    with caught(place, "exec @/shell -c 'exit 37'", is_wanted=False) as (process, result):
+    with caught(place, "exec @/shell -c 'exit 37'", is_wanted=lambda process: False) as (process, result):
         assert (result.result(), outcome(process)) == (None, (b"", 37))
 
 
@@ -117,6 +117,15 @@ def test_a_signal_ends_a_process_that_waits_for_its_node(place):
     with caught(place, "exec @/shell -c 'echo ran'") as (process, result), result.result():
         process.terminate()
         assert outcome(process) == (b"", -signal.SIGTERM)
+
+
+def test_a_process_that_is_stopped_meanwhile_keeps_its_sigcont_for_the_guest(place):
+    with caught(place, "exec @/shell -c 'exit 37'", is_wanted=lambda process: not process.send_signal(signal.SIGSTOP)) as (process, result):
+        with result.result():
+            until(lambda: procfs.state(process.pid) == "T")
+            process.send_signal(signal.SIGCONT)
+            assert procfs.status(process.pid).shd_pending == 1 << signal.SIGCONT - 1
+        assert outcome(process) == (b"", 37)
 
 
 def test_only_paths_that_no_user_can_change_are_resolved(place):
