@@ -18,8 +18,10 @@ from typing import Any, Protocol
 
 from mig.criu import layout
 from mig.kernel.procfs import read
+from mig.kernel.ptrace import STOP_SIGNALS
 from mig.records import record
 
+_TASK_STOPPED = 3
 _MAGIC_BYTES = 8
 _LENGTH = struct.Struct("<I")
 
@@ -145,6 +147,12 @@ def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> list[tuple[int
     _, (core,) = read_entries(Path(img_dir) / f"core-{pid}.img", layout.image("core").core_entry)
     queues = core.tc.signals_s, core.thread_core.signals_p
     return [struct.unpack_from("<i4xi", entry.siginfo) for queue in queues for entry in queue.signals]
+
+
+def will_stop(img_dir: str | os.PathLike[str], pid: int) -> bool:
+    """Return whether the images have the process stopped, or with a pending stop signal."""
+    _, (core,) = read_entries(Path(img_dir) / f"core-{pid}.img", layout.image("core").core_entry)
+    return core.tc.task_state == _TASK_STOPPED or any(entry.siginfo[0] in STOP_SIGNALS for entry in core.tc.signals_s.signals)
 
 
 def is_rewound(img_dir: str | os.PathLike[str], tid: int) -> bool:

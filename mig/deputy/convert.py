@@ -32,10 +32,12 @@ from mig.kernel.ptrace import (
     PTRACE_EVENT_CLONE,
     PTRACE_EVENT_EXEC,
     PTRACE_INTERRUPT,
+    PTRACE_O_SUSPEND_SECCOMP,
     PTRACE_O_TRACECLONE,
     WALL,
     Tracee,
     TraceeDied,
+    passed_on,
     ptrace,
     reaped,
 )
@@ -152,7 +154,6 @@ class Conversion:
     def __init__(self, pid: int, journal: Callable[[Conversion], None] = nothing, reverse: tuple[str, str] | None = None) -> None:
         self.pid, self._reverse = pid, reverse
         self.journal = journal
-        self.stopped = False
         self.threads: dict[int, Tracee] = {}  # the leader first
         self.cloexec: set[int] = set()  # descriptors that had FD_CLOEXEC
         self.opened: list[int] = []  # descriptors that we made in it: link, peer, binary
@@ -181,7 +182,6 @@ class Conversion:
 
     def seize(self) -> None:
         """Seize and park every thread, repeating until no new one appears. A frozen process stays frozen."""
-        self.stopped = procfs.state(self.pid) == "T"
         while new := [t for t in procfs.threads(self.pid) if t not in self.threads]:
             for tid in new:
                 try:
@@ -250,23 +250,32 @@ class Conversion:
         assert self.sock is not None
         p = self.leader
         # A group stop does not hold a tracee, so the deputy of a stopped process initializes first, and stops again when we detach.
-        (p.cont if self.stopped else p.detach)()
-        starvation = Starvation(self.pid)
-        while not ready.readable(self.sock, seconds=timeouts.DEPUTY()) and starvation.lasts():
-            pass
+        p.remove_options(PTRACE_O_SUSPEND_SECCOMP)  # the hello proves that its filters let it work
+        p.cont()
         self.sock.settimeout(0.001)
         try:
+            self._wait_for_hello(self.sock)
             link.unpack(self.sock.recv(link.MAX_PACKET))
-            if self.stopped:
-                ptrace(PTRACE_INTERRUPT, self.pid)
-                p.wait_stop()
-                p.detach()
+            ptrace(PTRACE_INTERRUPT, self.pid)
+            p.wait_stop()
+            p.detach()
         except (OSError, ValueError) as e:
             self.sock.close()
             hint = "a seccomp filter of the process may refuse its calls"
             raise DeputyError(f"the deputy of process {self.pid} does not answer: {e}", rolled_back=False, hint=hint) from e
         self.sock.settimeout(None)
         return Deputy(self.pid, self.sock, self.opened[1], self.holder)
+
+    def _wait_for_hello(self, sock: socket.socket) -> None:
+        """Keep the traced deputy running through any SIGSTOP and SIGCONT, until ``sock`` is readable or the timeout."""
+        starvation, deadline = Starvation(self.pid), time.monotonic() + timeouts.DEPUTY()
+        while not ready.readable(sock, seconds=0.005):
+            if procfs.state(self.pid) == "t":
+                self.leader.cont(passed_on(self.leader.wait()))
+            if time.monotonic() > deadline:
+                if not starvation.lasts():
+                    return
+                deadline = time.monotonic() + timeouts.DEPUTY()
 
     def adopt(self, descriptors: set[int], children: set[int]) -> None:
         """Take over from a dead converter, which may have made one more change than it journalled.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
 from collections.abc import Callable
 
 from mig.kernel.cgroup import Cgroup
@@ -13,13 +12,12 @@ from mig.kernel.ptrace import (
     PTRACE_EVENT_STOP,
     PTRACE_LISTEN,
     PTRACE_O_TRACEEXEC,
+    STOP_SIGNALS,
     Tracee,
     TraceeDied,
     passed_on,
     ptrace,
 )
-
-JOB_CONTROL_STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 
 
 def hold_at_exec(pid: int, cgroup: Cgroup, ready: Callable[[], None]) -> None:
@@ -55,7 +53,7 @@ def hold_at_exec(pid: int, cgroup: Cgroup, ready: Callable[[], None]) -> None:
 
 def _wait_for_exec(tracee: Tracee) -> None:
     while (status := tracee.wait()) >> 16 != PTRACE_EVENT_EXEC:
-        if status >> 16 == PTRACE_EVENT_STOP and os.WSTOPSIG(status) in JOB_CONTROL_STOPS:
+        if status >> 16 == PTRACE_EVENT_STOP and os.WSTOPSIG(status) in STOP_SIGNALS:
             ptrace(PTRACE_LISTEN, tracee.tid)  # a group stop: stay stopped until SIGCONT, as without a tracer
         else:
             tracee.cont(passed_on(status))

@@ -1,6 +1,7 @@
 """Takes pending signals from a frozen original, and gives them back. All functions block, and raise ``OSError``.
 
 A signal that stays pending there would be forwarded although the guest has it from its images, or would absorb the next one of its kind.
+SIGCONT has the opposite problem: it continues an original without becoming pending, and the guest would stay stopped.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import os
 import signal
 import struct
 from collections.abc import Callable, Iterable, Mapping
@@ -16,13 +18,14 @@ from mig.deputy import link
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv, process_vm_writev
-from mig.kernel.ptrace import InjectedError
+from mig.kernel.ptrace import STOP_SIGNALS, InjectedError, stopped
 
 log = logging.getLogger(__name__)
 
 _SIGINFO = struct.Struct("=iii4xiIQ96x")
 """``siginfo_t``: si_signo, si_errno, si_code, si_pid, si_uid and si_value."""
 _UNCAUGHT = (signal.SIGKILL, signal.SIGSTOP)
+_CONT, _STOPS = 1 << (signal.SIGCONT - 1), sum(1 << (sig - 1) for sig in STOP_SIGNALS)
 
 
 def pack(s: link.Signal) -> bytes:
@@ -60,19 +63,24 @@ class DumpedSignals:
     def __init__(self) -> None:
         self._dumped: dict[int, list[tuple[int, int]]] = {}
         self._taken: dict[int, list[link.Signal]] = {}
+        self._stopping: list[int] = []
+        self._masks: dict[int, int] = {}  # from before SIGCONT was blocked
 
-    def read(self, numbers: Mapping[int, int], in_images: Callable[[int], list[tuple[int, int]]]) -> None:
-        """Read number and si_code of each with ``in_images``. ``numbers`` has each original's PID in the images."""
+    def read(self, numbers: Mapping[int, int], in_images: Callable[[int], list[tuple[int, int]]], will_stop: Callable[[int], bool]) -> None:
+        """Read number and si_code of each with ``in_images``, and whose copy ``will_stop``. ``numbers`` maps originals to image PIDs."""
         for pid, number in numbers.items():
             with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # a zombie
                 if (status := procfs.status(pid)).shd_pending | status.sig_pending:
                     self._dumped[pid] = in_images(number)
+                if will_stop(number):
+                    self._stopping.append(pid)
 
     def __bool__(self) -> bool:
-        return bool(self._dumped)
+        return bool(self._dumped or self._stopping)
 
     def take(self) -> None:
         """Take those that a deputy would forward from the originals, before the guest runs and its peers send the next. Does not raise."""
+        continued = [pid for pid in self._stopping if self._retain_sigcont(pid)]
         for pid, dumped in self._dumped.items():
             forwarded = [sig for sig, code in dumped if (code <= 0 or sig not in link.SELF_INDUCED) and sig not in _UNCAUGHT]
             if forwarded:
@@ -80,12 +88,31 @@ class DumpedSignals:
                     self._taken[pid] = take(pid, [1 << (sig - 1) for sig in forwarded])
                 except OSError as e:
                     log.warning("the pending signals of process %d stay in its original: %s", pid, e)
+        for pid in continued:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+    def _retain_sigcont(self, pid: int) -> bool:
+        """Make a SIGCONT stay pending in an original whose copy stops, and return whether it has been continued since the dump."""
+        try:
+            with stopped(pid) as thread:
+                if not (status := procfs.status(pid)).sig_caught & _CONT:
+                    self._masks[pid] = thread.getsigmask()
+                    thread.setsigmask(self._masks[pid] | _CONT)
+                return not (thread.is_group_stopped or status.shd_pending & _STOPS)
+        except OSError as e:
+            log.warning("a SIGCONT for process %d may be missed during its move: %s", pid, e)
+            return False
 
     def give_back(self) -> None:
         """Undo :meth:`take`, because the originals run on."""
         while self._taken:
             with contextlib.suppress(ProcessLookupError):
                 _give_back(*self._taken.popitem())
+        while self._masks:
+            pid, mask = self._masks.popitem()
+            with contextlib.suppress(ProcessLookupError), stopped(pid) as thread:
+                thread.setsigmask(mask)
 
     def left(self, pid: int) -> int:
         """Return the mask (bit ``sig - 1``) of those that are still pending in the original ``pid``."""

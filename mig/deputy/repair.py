@@ -40,7 +40,7 @@ class Journal:
     def __call__(self, job: Conversion) -> None:
         text = json.dumps(
             {
-                "pid": job.pid, "start": self.start, "stopped": job.stopped, "insn": job.insn, "descriptors": self.descriptors,
+                "pid": job.pid, "start": self.start, "insn": job.insn, "descriptors": self.descriptors,
                 "threads": {t.tid: [bytes(t.saved).hex(), t.mask] for t in job.threads.values()}, "cloexec": sorted(job.cloexec),
                 "children": job.children,
                 "opened": job.opened, "areas": job.areas, "tid_state": job.tid_state, "holder": job.holder,
@@ -110,7 +110,7 @@ def _wait_for_exec(pid: int) -> None:
 def _roll_back(record: dict[str, Any], thaw: Callable[[], None], freeze: Callable[[], None]) -> None:
     pid = int(record["pid"])
     job = Conversion(pid)
-    job.stopped, job.insn = record["stopped"], record["insn"]
+    job.insn = record["insn"]
     job.cloexec = set(record["cloexec"])
     job.areas = [(int(a), int(n)) for a, n in record["areas"]]
     job.covered = None if record["covered"] is None else bytes.fromhex(record["covered"])

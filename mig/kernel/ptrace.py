@@ -13,7 +13,7 @@ import os
 import signal
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from mig.kernel import procfs
 from mig.kernel.libc import _libc as libc
@@ -46,6 +46,7 @@ PTRACE_EVENT_STOP = 128
 WALL = 0x40000000  # __WALL: wait4 also for threads and for children without an exit signal
 U64 = (1 << 64) - 1
 ALL_SIGNALS = U64
+STOP_SIGNALS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 NO_SYSCALL = U64  # orig_rax -1: the kernel does no restart fix-up for these registers
 SYSCALL_STOP = signal.SIGTRAP | 0x80
 USER_CS_64 = 0x33
@@ -133,6 +134,8 @@ class Tracee:
         self.saved = user_regs_struct()
         self.mask = 0
         self.insn = 0
+        self.is_group_stopped = False
+        """Whether a stop signal was in effect at the last :meth:`wait_stop`."""
         self.options = options
         self._suspend = suspend_seccomp
         self._work = user_regs_struct()
@@ -156,6 +159,7 @@ class Tracee:
         while (status := self.wait()) >> 16 != PTRACE_EVENT_STOP:
             ptrace(PTRACE_INTERRUPT, self.tid)
             ptrace(PTRACE_CONT, self.tid, 0, passed_on(status))
+        self.is_group_stopped = os.WSTOPSIG(status) != signal.SIGTRAP
         if self._suspend:
             self._suspend = False
             with contextlib.suppress(OSError):  # not allowed, or unknown to this kernel
@@ -333,6 +337,20 @@ class Tracee:
         """Put back registers and mask of a thread that made no call since :meth:`begin`."""
         self.setregs(self.saved)
         self.setsigmask(self.mask)
+
+
+@contextlib.contextmanager
+def stopped(tid: int) -> Iterator[Tracee]:
+    """Keep the thread in a ptrace stop during the block."""
+    thread = Tracee(tid, suspend_seccomp=False)
+    thread.stop()
+    try:
+        yield thread
+    finally:
+        try:
+            thread.detach()
+        except ProcessLookupError:  # it was killed, and its parent cannot wait for it before its tracer has
+            os.waitpid(tid, WALL)
 
 
 def reaped(tid: int) -> bool:

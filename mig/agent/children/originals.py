@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import signal
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 from mig import losses
 from mig.agent.deputy_link import as_sent
 from mig.deputy import link, pending_signals
 from mig.kernel import procfs
-from mig.kernel.ptrace import ALL_SIGNALS, WALL, Tracee, TraceeDied
+from mig.kernel.ptrace import ALL_SIGNALS, TraceeDied, stopped
 from mig.messages.children import ChildSignal
 
 log = logging.getLogger(__name__)
@@ -84,17 +82,3 @@ class Originals:
         taken = [as_sent(s, pid) for s in pending_signals.take(pid, [ALL_SIGNALS] * _MOST) if s.code in link.FROM_A_PROCESS]
         stops = [ChildSignal(pid=pid, sig=int(signal.SIGSTOP))] if pending >> (signal.SIGSTOP - 1) & 1 else []  # it has taken effect
         return stops + [ChildSignal(pid=pid, sig=s.sig, sender=s.pid, origin=s.origin) for s in taken]
-
-
-@contextlib.contextmanager
-def stopped(tid: int) -> Iterator[Tracee]:
-    """Keep the thread in a ptrace stop during the block."""
-    thread = Tracee(tid, suspend_seccomp=False)
-    thread.stop()
-    try:
-        yield thread
-    finally:
-        try:
-            thread.detach()
-        except ProcessLookupError:  # it was killed, and its parent cannot wait for it before its tracer has
-            os.waitpid(tid, WALL)

@@ -23,13 +23,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from mig import paths, timeouts
-from mig.agent.children.originals import stopped
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
 from mig.kernel import hierarchies, oom, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
+from mig.kernel.ptrace import stopped
 from mig.sandbox import confinement
 
 NEW_SESSION = -1

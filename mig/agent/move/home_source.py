@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -275,7 +276,7 @@ class HomeSource(SourceBase):
         if self.external_files:
             check_given(self.img)
         images.restart_interrupted(self.img, self.calls)
-        self.signals.read({p: p for p in self.targets}, lambda pid: images.pending_signals(self.img, pid))
+        self.signals.read({p: p for p in self.targets}, partial(images.pending_signals, self.img), partial(images.will_stop, self.img))
 
     async def meanwhile(self) -> None:
         """Do home's part while CRIU dumps. Most processes hold no lock, and then the file server need not be asked again after the dump."""

@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 import socket
+from functools import partial
 
 from mig import wire
 from mig.agent.move.home_source import leave
@@ -175,7 +176,7 @@ class SplitSource(HostSource):
         await asyncio.to_thread(self._mark_offsets)
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
-        self.signals.read({self.pid: self.facts.pid}, lambda pid: images.pending_signals(self.img, pid))
+        self.signals.read({self.pid: self.facts.pid}, partial(images.pending_signals, self.img), partial(images.will_stop, self.img))
 
     def _mark_offsets(self) -> None:
         with contextlib.ExitStack() as copies:

@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from mig import losses
-from mig.agent.children.originals import stopped
 from mig.deputy import restart_syscalls
 from mig.deputy.restart_syscalls import ERESTARTNOHAND, Call
 from mig.kernel import procfs
-from mig.kernel.ptrace import U64
+from mig.kernel.ptrace import U64, stopped
 from tests.support.kernel.deputy_lab import NANOSLEEP, SLEEP, THREADS, Start, Target, built, criu_dump, slept, start
 from tests.support.waiting import until
 
