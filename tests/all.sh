@@ -28,9 +28,9 @@ for run in "" $others; do
 done
 cat "$output"/*
 again=$(sort -u "$MIG_TEST_HEAP/failed" 2>/dev/null)
-if [ $failed = 1 ] && [ -n "$again" ] && [ "$(echo "$again" | wc -l)" -le 5 ]; then
+if [ $failed = 1 ] && [ -n "$again" ] && [ "$(printf '%s\n' "$again" | wc -l)" -le 5 ]; then
     printf '\nOnce more, alone:\n%s\n' "$again"
-    if echo "$again" | MIG_TEST_HEAP= xargs -d '\n' "$python" -m pytest "$@"; then
+    if printf '%s\n' "$again" | MIG_TEST_HEAP= xargs -d '\n' "$python" -m pytest "$@"; then
         printf '\nFAILED under load, passed alone (look for a race in the test or in what it tests):\n%s\n' "$again"
     fi
 fi
