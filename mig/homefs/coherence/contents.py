@@ -7,10 +7,14 @@ its only user again.
 While the guest only reads a file, a read lease reports writers.  While it writes, readers at home matter too, because they would miss
 its dirty mapped pages; fanotify permission events report both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files also get
 permission events, which come first.  System programs and libraries, which are often opened and rarely rewritten, get only the lease.
+
+A writer is counted in its inode before its permission event, and no lease is granted from then on.  So it never meets a lease that begins
+after the mark and ends before it, provided that its event waits for the lock under which leases are taken.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
@@ -127,8 +131,9 @@ class SharingTracker:
                 use.lease = -1
                 if use.users > 1:
                     self._settle(use)  # move the lease to another descriptor first
-                if duplicated:
-                    openers.drop_lease(fd)  # it does not end with this descriptor
+                if duplicated or use.watched:  # it would outlast this descriptor, or the mark
+                    with contextlib.suppress(BlockingIOError):  # the kernel has ended it after lease-break-time
+                        openers.drop_lease(fd)
             if use.users == 1:
                 self._forget(use, fd)
         os.close(fd)
@@ -267,6 +272,7 @@ class SharingTracker:
                 use.watched, use.writing, use.found = True, 0, UNKNOWN if maybe_others() else 0
             except OSError as e:
                 log.debug("cannot watch for other users of this file: %s", e)
+                self._events.forget(f"/proc/self/fd/{fd}")
         if use.found:
             use.scanned_at = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
             self._scan(use, after_s=GATHER_S)
@@ -320,16 +326,19 @@ class SharingTracker:
         if use.lease >= 0 or use.writers or not use.readers or not use.knowable:
             return
         fd = next(iter(use.readers))
-        try:
-            if openers.take_lease(fd, named=len(self._fds) > FEW):
+
+        def is_leased() -> bool:
+            if use.lease < 0 and openers.take_lease(fd, named=len(self._fds) > FEW):
                 use.lease = fd
-                if installed.is_widely_read(fd):
-                    self._forget(use, fd)
-                else:
-                    use.writing = use.found = 0
-                    self._watch(use, fd, maybe_others=lambda: False)
+            return use.lease >= 0
+
+        try:
+            if installed.is_widely_read(fd) and is_leased():
+                self._forget(use, fd)
             else:
-                self._watch(use, fd, maybe_others=lambda: True)
+                self._watch(use, fd, maybe_others=lambda: not is_leased())
+                if is_leased():
+                    use.writing = use.found = 0
         except OSError as e:
             log.debug("no leases here: %s", e)
             use.knowable = False
@@ -395,7 +404,8 @@ class SharingTracker:
             done(instead=partial(events.dismiss, e))
             return
         s = os.fstat(e.fd)
-        use = self._uses.get((s.st_dev, s.st_ino))
+        with self._lock:  # a new mark causes events before it is recorded
+            use = self._uses.get((s.st_dev, s.st_ino))
         if use is None or not use.watched:
             done(instead=partial(events.dismiss, e))
             return

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+import sys
 import time
 
 from mig.homefs.node import Node
@@ -20,6 +21,7 @@ QUIET_S = 600.0
 _OTHERS_WRITE, _EXECUTABLE = 0o022, 0o111
 _LIBRARY = re.compile(rb"/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
 _SYSTEM = re.compile(rb"/(usr(?!/local/s?bin/)|s?bin|lib\w*)/")
+_INTERPRETER = tuple(os.fsencode(os.path.realpath(prefix)) + b"/lib" for prefix in (sys.prefix, sys.base_prefix))
 
 
 def is_top(directory: Node) -> bool:
@@ -52,13 +54,12 @@ def is_installed(node: Node, st: os.stat_result) -> bool:
 def is_widely_read(fd: int) -> bool:
     """Return whether so many programs at home may open the file ``fd`` that they must not wait for the server's permission.
 
-    These are libraries, and in system directories all but data that belongs to a user or has changed lately.
+    These are root's libraries, and its files in system directories except for data that has changed lately.  The interpreter's libraries
+    count whoever owns them: dlopen(3) keeps the interpreter lock, which the server needs to permit its own open.
     """
     path = os.readlink(b"/proc/self/fd/%d" % fd)
     if _LIBRARY.match(path):
-        return True
-    if not _SYSTEM.match(path):
+        return not os.fstat(fd).st_uid or path.startswith(_INTERPRETER)
+    if not _SYSTEM.match(path) or (st := os.fstat(fd)).st_uid:
         return False
-    st = os.fstat(fd)
-    is_at_rest = not st.st_uid and time.time() - st.st_mtime >= QUIET_S
-    return is_at_rest or bool(st.st_mode & _EXECUTABLE) or is_code(os.path.basename(path), ())
+    return time.time() - st.st_mtime >= QUIET_S or bool(st.st_mode & _EXECUTABLE) or is_code(os.path.basename(path), ())

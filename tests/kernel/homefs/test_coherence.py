@@ -135,11 +135,12 @@ def test_what_only_the_guest_uses_is_kept() -> None:
 
 def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home, host: Host) -> None:
     """As truncate(1) does; a read lease alone fails it with EWOULDBLOCK."""
-    names = ["file", *(os.path.relpath(f"/usr/src/{name}", home.here) for name in ("log", "users"))]
+    system = [os.path.relpath(f"/usr/src/{name}", home.here) for name in ("log", "users", "users.h")]
+    names = ["file", *system, "users.so.1", "users.pyc"]
     home.run(f"""
         libc.mount("tmpfs", "/usr/src", "tmpfs", 0, "")
         for name in {names}: open(name, "w").write("old text")
-        os.chown("/usr/src/users", 1000, 1000); os.utime("/usr/src/users", (1, 1))
+        for name in {names[2:]}: os.chown(name, 1000, 1000); os.utime(name, (1, 1))
     """)
     guest = host.start(f"""
         def read(): return {{os.pread(fd, 100, 0).decode() for fd in fds}}
@@ -151,6 +152,29 @@ def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home,
         home.run(f'for name in {names}: os.write(os.open(name, os.O_WRONLY | os.O_NONBLOCK), b"new")')
     finally:
         guest.end()
+
+
+@pytest.mark.parametrize("flags", ["O_RDONLY", "O_RDWR", pytest.param("O_RDONLY O_RDONLY O_WRONLY", marks=pytest.mark.thorough)])
+def test_home_opens_with_o_nonblock_while_the_guest_opens_and_closes(home: Home, host: Host, flags: str) -> None:
+    """No lease may exist, however briefly, unless the writer's permission event ends it."""
+    home.run('open("file", "w").close()')
+    writer = home.start("""
+        import select
+        say("ready"); failures = 0
+        while not select.select([0], [], [], 0.0002)[0]:
+            try: os.close(os.open("file", os.O_WRONLY | os.O_NONBLOCK))
+            except BlockingIOError: failures += 1
+        say(failures)
+    """)
+    try:
+        assert writer.line() == "ready"
+        host.run(f"""
+            for i in range(400):
+                for fd in [os.open("file", getattr(os, name)) for name in {flags.split()}]: os.close(fd)
+        """)
+    finally:
+        failures = writer.communicate()[0]
+    assert failures == "0\n"
 
 
 @pytest.mark.thorough
