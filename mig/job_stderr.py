@@ -56,6 +56,27 @@ def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], 
     return lines
 
 
+def file_path(pid: int) -> bytes | None:
+    """Return the path of the standard error of the process ``pid``, if that is a regular file."""
+    try:
+        return os.readlink(link) if os.path.isfile(link := b"/proc/%d/fd/2" % pid) else None
+    except OSError:  # it has just exited
+        return None
+
+
+def warn_through_writer(pids: Iterable[int], path: str, what: str, lines: list[str]) -> bool:
+    """Write ``lines`` through a descriptor of ``pids`` that is at the end of the file ``path``. Return False if there is none."""
+    for pid, targets in procfs.targets(pids).items():
+        for fd in (fd for fd, target in targets.items() if target == path):
+            try:
+                with pidfd.borrowed(pid, fd) as ours:
+                    if os.fstat(ours).st_size <= os.lseek(ours, 0, os.SEEK_CUR):  # in this order, because it may be writing
+                        return not _write(ours, what, lines, appends=False)
+            except OSError as e:  # EBADF: it only reads
+                log.info("nothing can be printed through descriptor %d of process %d: %s", fd, pid, e)
+    return False
+
+
 def _write(fd: int, what: str, lines: list[str], *, appends: bool = True) -> list[str]:
     """Write the lines for which there is room, and return the others."""
     write, writable = append_all if appends and stat.S_ISREG(os.fstat(fd).st_mode) else write_all, select.poll()

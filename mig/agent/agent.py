@@ -332,6 +332,7 @@ class Agent:
         g = self.guest
         k.delivers_origins, k.rescans, k.keeps_datagrams = bool(m.origins), bool(m.rescans), bool(m.keeps_datagrams)
         self.moves.on_arrival(k.epoch, m.proxied)
+        k.prints = bool(m.prints)
         self.children.on_running(k.epoch)
         if not m.orders_output:
             self.externals.warn_of_other_writers(m.proxied, f"{g.row.where} runs an older version")

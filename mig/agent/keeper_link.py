@@ -28,7 +28,7 @@ class KeeperLink:
         """``boot``: the boot id of the keeper's node, if it has sent one."""
         self.sock, self.epoch, self.boot = sock, epoch, boot
         self._lock = asyncio.Lock()
-        self._looked: asyncio.Future[wire.Map] | None = None
+        self._answers: dict[str, asyncio.Future[wire.Map]] = {}  # those that are awaited, by op
         self._received_at = time.monotonic()
         self._clock_ahead: int | None = None
         self.delivers_origins = False
@@ -37,6 +37,8 @@ class KeeperLink:
         """See :attr:`mig.messages.home.Running.rescans`."""
         self.keeps_datagrams = False
         """See :attr:`mig.messages.home.Running.keeps_datagrams`."""
+        self.prints = False
+        """See :attr:`mig.messages.home.Running.prints`."""
         self.clock_offset = 0
         """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
 
@@ -68,21 +70,31 @@ class KeeperLink:
 
     async def receive(self) -> wire.Map:
         """Return the next message. Raises ``EOFError`` or ``OSError`` when the keeper is gone."""
-        while (m := await wire.arecv(self.sock)).get("op") == home.Looked.op:
-            if self._looked is not None and not self._looked.done():
-                self._looked.set_result(m)
+        while (m := await wire.arecv(self.sock)).get("op") in (home.Looked.op, home.Printed.op):
+            if (answer := self._answers.pop(m["op"], None)) is not None:
+                answer.set_result(m)
         self._received_at = time.monotonic()
         return m
 
     async def look(self) -> dict[str, Any]:
         """Ask the keeper for the guest's present facts, including the reasons against a move. An older keeper yields an empty result."""
-        if self._looked is None or self._looked.done():
-            self._looked = asyncio.get_running_loop().create_future()
-            await self.send(home.Look())
         try:
-            return home.Looked.from_map(await wait_for(asyncio.shield(self._looked), timeouts.FACTS())).facts
+            return home.Looked.from_map(await self._ask(home.Look(), home.Looked.op)).facts
         except TimeoutError:
             return {}
+
+    async def print(self, m: home.Print) -> bool:
+        """Have the keeper write warnings, and return whether it has confirmed that."""
+        try:
+            return self.prints and home.Printed.from_map(await self._ask(m, home.Printed.op)).done
+        except OSError:  # it is gone or silent
+            return False
+
+    async def _ask(self, question: Message, answer_op: str) -> wire.Map:
+        if (answer := self._answers.get(answer_op)) is None:
+            answer = self._answers[answer_op] = asyncio.get_running_loop().create_future()
+            await self.send(question)
+        return await wait_for(asyncio.shield(answer), timeouts.FACTS())
 
     def hang_up(self) -> None:
         """Shut the connection down, so that its reader sees EOF and closes it.
@@ -95,6 +107,8 @@ class KeeperLink:
     def close(self) -> None:
         """Close the connection; idempotent."""
         self.sock.close()
+        if (answer := self._answers.pop(home.Printed.op, None)) is not None:
+            answer.set_result(home.Printed(done=False).to_map())
 
 
 async def look(k: KeeperLink | None, reply: Reply) -> None:

@@ -101,6 +101,8 @@ class Keeper(RunningKeeper):
                 self.guest.note_signal(at)
                 await self.guest.wait_until_resumed()
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
+            case home.Print() as warnings:
+                self._tasks.spawn(self._print(warnings))
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:

@@ -12,7 +12,7 @@ import threading
 import time
 from functools import partial
 
-from mig import losses, timeouts
+from mig import job_stderr, losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.agent.termination.exit_report import STDERR_LINGER_S
 from mig.cell import lease, older_home, survivors, wall_clock
@@ -113,7 +113,7 @@ class RunningKeeper(DestinationKeeper):
         await self._ping()
         runs = home.Running(
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
-            no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True,
+            no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True, prints=True,
         )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
@@ -274,6 +274,10 @@ class RunningKeeper(DestinationKeeper):
             self.row.host_pid, self.row.comm = self.guest.pid, m.comm
             await self.watchers.changed()
             await self.tell_agent(m)
+
+    async def _print(self, m: home.Print) -> None:
+        done = await asyncio.to_thread(job_stderr.warn_through_writer, self.guest.pids(), os.fsdecode(m.path), m.what, m.lines)
+        await self.tell_agent(home.Printed(done=done))
 
     def _take_successor(self, m: home.Successor) -> None:
         """Continue under the PID that the guest has at home after its root's exit."""

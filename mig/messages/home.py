@@ -92,6 +92,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper delivers a signal's ``origin``."""
     rescans: bool | None = None
     """Whether the keeper understands ``rescan``."""
+    prints: bool | None = None
+    """Whether the keeper understands ``print``."""
     keeps_datagrams: bool | None = None
     """Whether the keeper loses no datagrams in a move, or warns if it does."""
 
@@ -196,6 +198,26 @@ class RootExit(Message, op="root exit", by="the keeper"):
 
     status: int
     """The root's wait(2) status."""
+
+
+@record(frozen=True, kw_only=True)
+class Printed(Message, op="printed", by="the keeper"):
+    """The answer to ``print``."""
+
+    done: bool
+    """Whether the lines were written."""
+
+
+@record(frozen=True, kw_only=True)
+class Print(Message, op="print", by="the agent", answered=(Printed,)):
+    """Write the warnings of the root's exit through a survivor's descriptor, whose next write would overwrite them if home did."""
+
+    path: bytes
+    """The file that is the root's standard error."""
+    what: str
+    """The job's name."""
+    lines: list[str]
+    """The warnings."""
 
 
 @record(frozen=True, kw_only=True)
@@ -899,5 +921,5 @@ QUESTIONS = (
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
-    Datagram, Unit, Caller, Successor,
+    Datagram, Unit, Caller, Successor, Print,
 )  # fmt: skip

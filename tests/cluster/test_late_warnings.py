@@ -48,3 +48,18 @@ def test_it_overwrites_nothing_in_a_file(lab: Any, line: str, after: list[str]) 
     job = f"mosrun -q -N n2 sh -c 'seq 100; {CAUSE}'"
     lines = lab.run("n1", f"cd $(mktemp -d); {line.format(job=job)}; cat out; rm -r $PWD", 1000, check=True).stdout.splitlines()
     assert lines[:100] == [str(n + 1) for n in range(100)] and WARNING in lines[100] and lines[101:] == after
+
+
+@pytest.mark.parametrize(
+    ("options", "line"),
+    [
+        ("-N n2", "{job} >out 2>&1 & wait"), ("-N n2", "{job} >out 2>out & wait"), ("-N n2", "{{ {job}; :; }} >out 2>&1"),
+        ("-N n2", "{job} >>out 2>&1 & wait"), ("-N n2 -A 60", "{job} >out 2>&1 & wait"),
+    ],
+    ids=["its own file", "opened twice", "shared with the shell", "appended", "with checkpoints"],
+)  # fmt: skip
+def test_a_process_that_outlives_the_root_writes_after_it(lab: Any, options: str, line: str) -> None:
+    job = f"mosrun -q {options} sh -c 'seq 100; {CAUSE}; {{ until [ -e go ]; do sleep 0.1; done; seq 101 300; : >done; }} &'"
+    script = f"cd $(mktemp -d); {line.format(job=job)}; : >go; until [ -e done ]; do sleep 0.1; done; cat out; rm -r $PWD"
+    lines = lab.run("n1", script, 1000, check=True).stdout.splitlines()
+    assert WARNING in lines.pop(100) and lines == [str(n + 1) for n in range(300)]

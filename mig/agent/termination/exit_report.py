@@ -9,8 +9,10 @@ from collections.abc import Awaitable, Callable
 
 from mig import job_stderr
 from mig.agent.guest import HomeGuest
+from mig.agent.keeper_link import KeeperLink
 from mig.agent.split.relatives import job_root
 from mig.agent.stall_reason import Cause
+from mig.messages import home
 
 UNRELIABLE = os.EX_IOERR
 """The exit status of a job that exited with 0, but whose output is incomplete or inconsistent."""
@@ -78,10 +80,19 @@ class ExitReport:
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
         """Print the new warnings on the job's standard error, or else on its parent's. See :func:`mig.job_stderr.warn`."""
-        if new := [text for text in self._warnings if text not in self._printed]:
+        if new := self._unprinted():
             left = job_stderr.warn(job_root(self._guest.pid), what, new, into_files=into_files)
             left = job_stderr.warn_parent(*self._parent, what, left, into_files=into_files)
             self._printed |= set(new) - set(left)
+
+    async def print_through_survivors(self, what: str, keeper: KeeperLink) -> None:
+        """Have the keeper print the new warnings if standard error is a file, so that the survivors' position in it advances."""
+        if (new := self._unprinted()) and (path := job_stderr.file_path(job_root(self._guest.pid))):
+            done = await keeper.print(home.Print(path=path, what=what, lines=new))
+            self._printed.update(new if done else ())
+
+    def _unprinted(self) -> list[str]:
+        return [text for text in self._warnings if text not in self._printed]
 
     async def close_stderr(self, close: Callable[[], None]) -> None:
         """Print the warnings so far after a moment, and call ``close``. GNU programs close their standard error just before they exit."""

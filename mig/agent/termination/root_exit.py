@@ -88,13 +88,16 @@ class RootExit:
         await self._children.on_root_exit()  # the parent may signal a survivor as soon as it has the status
         reported = status if self._substitution else await self._report.flush(self._resources.externals.synced()) or status
         may_restart = await self._supervisor.on_root_exit(status)
+        if g.life.state is State.ACTIVE and (unwritten := self._resources.conflicts.unwritten):
+            self._report.warn(unwritten, unreliable=True)
+        what = f"{g.facts.comm} ({g.pid})"
+        if g.life.state is State.ACTIVE and may_restart and self._substitution is None and (keeper := self._keepers.current) is not None:
+            await self._report.print_through_survivors(what, keeper)
         if g.life.state is not State.ACTIVE:  # the survivors are gone too, so the guest ends in the ordinary way
             return RootReported(Root.DEFERRED, may_restart)
-        if unwritten := self._resources.conflicts.unwritten:
-            self._report.warn(unwritten, unreliable=True)
         reported = self._report.status(reported)
         if self._substitution is None:  # else its PID may be another process's by now
-            self._report.print_warnings(f"{g.facts.comm} ({g.pid})", into_files=may_restart)
+            self._report.print_warnings(what, into_files=may_restart)
         await g.watchers.changed()
         root, comm = g.pid, g.facts.comm
         try:

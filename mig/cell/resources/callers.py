@@ -106,8 +106,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return await asyncio.to_thread(_may_map, guest.pids(), m.ino)
     if m.what == LINKS_TO_ROOT:
         tracers.add_root_link()
-    if (pid := procfs.status(m.tid).tgid) not in guest.pids():
-        return False
+    if (pid := procfs.status(m.tid).tgid) not in guest.pids():  # we write warnings through the guest's descriptors
+        return pid == os.getpid() and m.what == AT_POSITION and _uses_position(await _call(m.tid), m.tid, m.ino)
     if m.what == MUST_NOT_ENTER:
         return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
     if m.what == STALE_OFFSET:
