@@ -88,6 +88,21 @@ def link(fd: int, path: str) -> bool:
     return True
 
 
+def find_name(key: r.Key, likely: bytes, directory: bytes) -> bytes | None:
+    """Return the canonical path of the file ``key``, if it is at ``likely`` or in ``directory``."""
+
+    def candidates() -> Iterator[bytes]:
+        yield likely
+        with contextlib.suppress(OSError):  # it is gone too, or unreadable
+            yield from (os.path.join(directory, name) for name in os.listdir(directory))
+
+    for path in candidates():
+        with contextlib.suppress(OSError):
+            if ((st := os.lstat(path)).st_dev, st.st_ino) == key:
+                return os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+    return None
+
+
 def _link(fd: int, directory: int, name: bytes) -> None:
     os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory, follow_symlinks=True)  # without a descriptor Python would not follow
 

@@ -224,10 +224,11 @@ class UndoLog:
 
     # -- what is there before a change ---------------------------------------------------------------------------------------------------
 
-    def touch(self, key: Key, fd: int, *, writes: bool = False) -> File | None:
+    def touch(self, key: Key, fd: int, *, known_as: Callable[[Key], str], writes: bool = False) -> File | None:
         """Log a file's attributes unless this generation has them, and return its state; None if the file is not logged.
 
-        ``writes``: the guest has ``fd`` open for writing.  Raises ``OSError`` if the guest is fenced (:mod:`.replica`).
+        ``known_as`` returns the path that the guest has last used for a file.  ``writes``: the guest has ``fd`` open for writing.
+        Raises ``OSError`` if the guest is fenced (:mod:`.replica`).
         """
         if self.replica is not None:
             self.replica.permit()
@@ -243,7 +244,7 @@ class UndoLog:
                     return known  # else all was refused so far, and others have changed it since
                 if st.st_nlink == 0 or self._is_remote(key, fd) is None:
                     return None  # it had gone before the mark, or is of the guest's own making; or it is like a device
-                path, xattrs, slot = self._path(key, fd), files.xattrs(fd), noting.slot()
+                path, xattrs, slot = self._path(key, fd, known_as), files.xattrs(fd), noting.slot()
                 found = r.Found(
                     slot, key, st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns, st.st_nlink,
                     path, xattrs, self._held(path, fd, writes=writes),
@@ -281,15 +282,20 @@ class UndoLog:
             os.close(root)
         return held
 
-    def _path(self, key: Key, fd: int) -> bytes:
-        """Return the path by which a rollback finds the file.  A file opened by a name that is now deleted gets a link in the log."""
+    def _path(self, key: Key, fd: int, known_as: Callable[[Key], str]) -> bytes:
+        """Return the path by which a rollback finds the file.  If the name of ``fd`` is deleted: a link in the log, or another name."""
         path = os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
         if not path.endswith(b" (deleted)"):
             return path
         for number, kept in self._kept.items():
             if key in kept:
                 return os.fsencode(kept_as(self.directory, number, kept[key]))
-        return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
+        try:
+            return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
+        except OSError:  # EXDEV
+            if other := files.find_name(key, os.fsencode(self._root + known_as(key)), os.path.dirname(path)):
+                return other
+            raise
 
     def _file(self, noting: Generation, key: Key, slot: int, seen: Seen, size: int, xattrs: int, *, new: bool = False) -> File:
         """Create a file's state and fill its slots.  This precedes its record, because the server may be killed in between."""

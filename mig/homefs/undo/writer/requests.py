@@ -42,6 +42,7 @@ class UndoLayer:
     def __init__(self, operations: Operations, log: UndoLog, exclusive: Callable[[Key], int]) -> None:
         """``exclusive``: see :meth:`SharingTracker.exclusive_generation`."""
         self._o, self._log, self._exclusive_generation = operations, log, exclusive
+        self._touch = partial(log.touch, known_as=lambda key: operations.nodes.known_path(operations.nodes.number(key) or 0))
         self._readers: dict[OpenFile, int] = {}
         self._plain, self.on = operations.table, False
         noted: dict[int, Callable[[Request], bytes | int | Deferred]] = {
@@ -63,7 +64,7 @@ class UndoLayer:
     def write(self, q: Request) -> bytes:
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(q.body)
         f, log = self._o.handles.file(fh), self._log
-        file = log.touch(f.key, f.fd, writes=True)
+        file = self._touch(f.key, f.fd, writes=True)
         if file is None:
             return self._o.write(q)
         data, exclusive = q.body[p.READ_IN.size : p.READ_IN.size + size], self._exclusive_generation(f.key)
@@ -108,7 +109,7 @@ class UndoLayer:
     def fallocate(self, q: Request) -> bytes:
         fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(q.body)
         f = self._o.handles.file(fh)
-        file = self._log.touch(f.key, f.fd, writes=self._is_writable(fh, f.key))
+        file = self._touch(f.key, f.fd, writes=self._is_writable(fh, f.key))
         if file is None:
             return self._o.fallocate(q)
         end = offset + length if mode & (_PUNCH_HOLE | _ZERO_RANGE) else offset
@@ -139,7 +140,7 @@ class UndoLayer:
         return f.key == key and f.flags & os.O_ACCMODE != os.O_RDONLY
 
     def _attributes(self, o: _Open, do: Callable[[], T], *, attributes: bool) -> T:
-        if (file := self._log.touch(o.key, o.fd)) is None:
+        if (file := self._touch(o.key, o.fd)) is None:
             return do()
         with file.contents.lock, self._changing(file, o.fd, attributes=attributes):
             return do()
@@ -147,7 +148,7 @@ class UndoLayer:
     def _truncate(self, o: _Open, size: int, do: Callable[[], T], *, writes: bool = False, attributes: bool = False) -> T:
         if not writes:
             syscalls.access(f"/proc/self/fd/{o.fd}", os.W_OK)
-        if (file := self._log.touch(o.key, o.fd, writes=writes)) is None:
+        if (file := self._touch(o.key, o.fd, writes=writes)) is None:
             return do()
         with file.contents.lock:
             return self._clear(file, o.fd, size, _EVER, size, do, attributes=attributes)
@@ -248,7 +249,7 @@ class UndoLayer:
             if not exists and _exists(above.fd, name):
                 return do(q)  # where it fails, and we were killed now, what is there would be taken for the guest's
             _may_change(above.fd)
-            if (file := log.touch(above.key, above.fd)) is None:
+            if (file := self._touch(above.key, above.fd)) is None:
                 return do(q)
             log.note(r.Make(file.slot, name, is_directory), file)
             log.begin_change(file, above.fd, int(not file.new))
@@ -348,7 +349,7 @@ class UndoLayer:
         """
         log, touched = self._log, list[tuple[File, int]]()
         for o in (above, *others):
-            if (file := log.touch(o.key, o.fd)) is None:
+            if (file := self._touch(o.key, o.fd)) is None:
                 return do()
             touched.append((file, o.fd))
         directory, refused = touched[0][0], True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -152,3 +153,26 @@ def test_random_changes_are_undone(home: Home, host: Host, log_directory: str, s
         assert answer.get("conflicts") == [], answer
         assert picture(f"{home.here}/tree") == pictures[n]
     stop(guest)
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [("new", "m[:3] = b'new'; m.flush()"), ("sub/new", "os.write(f, b'new')"), ("sub/new", "os.utime('sub/new', (7, 8))")],
+    ids=["mapped", "written", "by its new name"],
+)
+def test_a_file_that_has_lost_its_first_name_with_the_log_on_another_disk(home: Home, host: Host, name: str, change: str) -> None:
+    """sem_open(3) and git publish a file by link and unlink."""
+    home.run(BEFORE)
+    with tempfile.TemporaryDirectory(prefix="mig-undo-", dir="/dev/shm") as directory:
+        guest = host.start(f"""
+            os.chdir("tree"); f = os.open("first", os.O_RDWR | os.O_CREAT); os.write(f, b"old"); m = mmap.mmap(f, 3)
+            os.link("first", {name!r}); os.unlink("first"); say("linked"); sys.stdin.readline()
+            {change}
+        """)
+        assert guest.line() == "linked"
+        before = picture(f"{home.here}/tree")
+        assert home.ask("mark", number=1, directory=directory) == {"op": "marked"}
+        guest.end()
+        assert picture(f"{home.here}/tree") != before
+        assert home.ask("undo", to=1)["conflicts"] == [] and picture(f"{home.here}/tree") == before
+        assert home.ask("forget marks", before=-1) == {"op": "marks forgotten"}
