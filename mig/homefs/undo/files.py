@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
-from mig.kernel import syscalls
+from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 S = 10**9
@@ -78,7 +78,27 @@ def keep(fd: int, path: str) -> bool:
                 held.callback(os.close, fd := os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
         with syscalls.as_root():
             copy(fd, None, os.fsencode(path))
+            if os.stat(fd).st_nlink > 1:
+                with contextlib.suppress(OSError):  # this file system has no handles; the rollback reports it if it needs one
+                    os.symlink(handles.of(fd).hex(), f"{path}.handle")
     return False
+
+
+def open_kept(kept: str, key: r.Key, near: bytes) -> int:
+    """Open with O_PATH what :func:`keep` has preserved at ``kept``; instead of a copy the file ``key`` itself, if it still has a name.
+
+    ``near`` is an absolute path on the file's mount, which need not exist.
+    """
+    with syscalls.as_root():
+        with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as held:  # there is no handle, or it is stale or torn
+            handle = bytes.fromhex(os.readlink(f"{kept}.handle"))
+            while near != os.path.dirname(near) and not os.path.isdir(near):
+                near = os.path.dirname(near)
+            held.callback(os.close, mount := os.open(near, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            held.callback(os.close, fd := handles.opened(handle, mount))
+            if (st := os.stat(fd)).st_nlink and (st.st_dev, st.st_ino) == key:
+                return os.dup(fd)
+        return os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
 
 
 def link(fd: int, path: str) -> bool:
@@ -142,8 +162,7 @@ def give_name(fd: int, directory: int, name: bytes) -> None:
 def bring_back(kept: str, key: r.Key, directory: int, name: bytes) -> None:
     """Restore the file ``key``, which :func:`keep` preserved at ``kept``, as ``name`` in ``directory``."""
     with contextlib.ExitStack() as held:
-        with syscalls.as_root():
-            held.callback(os.close, fd := os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+        held.callback(os.close, fd := open_kept(kept, key, b"/proc/self/fd/%d" % directory))
         st = os.stat(fd)
         if (st.st_dev, st.st_ino) == key or st.st_uid or rights.owns(fd):  # else it is a copy, and root's
             try:

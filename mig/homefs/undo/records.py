@@ -6,7 +6,8 @@ The log's directory, chosen by the home agent, has one subdirectory per generati
 * ``data``: old contents;
 * ``seen``: a fixed-size slot for each touched file, with its state after the guest's last change;
 * ``sums``: a similar slot with the checksum of its contents (:mod:`mig.homefs.undo.checksum`); logs of version 0.1 have none;
-* ``kept-N``: a file that the guest has deleted, as a hard link or a copy.
+* ``kept-N``: a file that the guest has deleted, as a hard link or a copy;
+* ``kept-N.handle``: beside the copy of a file with further names, a symbolic link whose text is its file handle in hex.
 
 A record is a header and a msgpack tuple; zeros follow the last one.  Files are identified by device and inode number; within a
 generation, a directory whose names change is identified by its slot.

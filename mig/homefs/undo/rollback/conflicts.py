@@ -60,7 +60,7 @@ class ConflictCheck:
                     found |= {path_of(place, name): why} if why and path_of(place, name) not in found else {}
         for key in history.kept.keys() - set(history.names.values()):
             generation, number, path = history.kept[key]
-            if why := self._of_deleted(key, kept_as(self._directory, generation, number)):
+            if why := self._of_deleted(key, kept_as(self._directory, generation, number), path):
                 found.setdefault(path, why)
         for place in history.directories:
             if place.is_in(history.root):
@@ -89,11 +89,10 @@ class ConflictCheck:
                 return _PERMISSIONS
             return self._of_contents(key, fd) if stat.S_ISREG(st.st_mode) else ""
 
-    def _of_deleted(self, key: Key, kept: str) -> str:
+    def _of_deleted(self, key: Key, kept: str, path: bytes) -> str:
         """Return the conflict for a deleted file, or "".  A process that had it open may have kept writing."""
         try:
-            with syscalls.as_root():
-                fd = os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+            fd = files.open_kept(kept, key, path)
         except FileNotFoundError:
             return "the job has deleted it, and the undo log has lost its copy"
         try:

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
@@ -158,7 +159,7 @@ def read_history(directory: str, numbers: list[int], user: User, look: Look | No
 
 def _split(directory: str, numbers: list[int], history: History, user: User) -> list[str]:
     """Return a conflict for each deleted file that would be split from another hard link, because the log has only a copy: it is on
-    another disk, or a replica.
+    another disk and no handle leads to the file, or it is a replica.
     """
     copied = set[Key]()
     for step in history.steps:
@@ -167,6 +168,12 @@ def _split(directory: str, numbers: list[int], history: History, user: User) -> 
             with contextlib.suppress(FileNotFoundError):  # the conflict check has reported it, if it matters
                 st = os.lstat(kept_as(directory, step.generation, step.record.kept))
                 copied |= {key} if key and key != (st.st_dev, st.st_ino) else set()
+    for key in copied & history.kept.keys():
+        generation, number, path = history.kept[key]
+        with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as held:
+            held.callback(os.close, fd := files.open_kept(kept_as(directory, generation, number), key, path))
+            if ((st := os.stat(fd)).st_dev, st.st_ino) == key:
+                copied.remove(key)
     if not copied:
         return []
     links = {s.record.key: s.record for s in reversed(history.steps) if isinstance(s.record, r.Found) and not s.refused}

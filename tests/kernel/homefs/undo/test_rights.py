@@ -142,3 +142,18 @@ os.pwrite(os.open("sub/a", os.O_WRONLY), b"x", 9); open("b", "w").write("x"); os
             finally:
                 home.end()
         assert picture(f"{here}/nfs") == before
+
+
+@pytest.mark.parametrize("others_write", [False, True])
+@pytest.mark.parametrize("change", ["os.unlink('in/file'); os.rmdir('in')", "open('new', 'w').close(); os.rename('new', 'in/file')"])
+def test_a_deleted_hard_link_comes_back_from_another_disk(home: Home, log_directory: str, change: str, others_write: bool) -> None:
+    """The guest has never used the file's other name, as after ``cp -al`` or a local ``git clone``."""
+    home.run(f"""os.chown("small", 1000, 1000)
+{USER}os.chdir("small"); os.mkdir("in"); open("other", "w").write("old"); os.link("other", "in/file")""")
+    marked(home, log_directory).run(f"{USER}os.chdir('small'); f = os.open('in/file', os.O_WRONLY); {change}; os.write(f, b'job')")
+    if others_write:
+        home.run('open("small/other", "a").write("+")')
+        assert home.ask("undo", to=1)["conflicts"] and home.run('say(open("small/other").read())') == "job+"
+    else:
+        assert home.ask("undo", to=1)["conflicts"] == []
+        home.run('assert os.path.samefile("small/other", "small/in/file") and open("small/other").read() == "old"')
