@@ -148,6 +148,7 @@ class Agent:
             case lc.AnswerMove():
                 self.moves.answer(instruction)
             case lc.SendSignals():
+                self.checkpoints.on_signals_sent()
                 self.signals.flush()
                 self.children.flush()
             case lc.DropKeepers(kill=kill):
@@ -243,6 +244,8 @@ class Agent:
             self.network.join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
+            if m["op"] == home.Unhold.op:
+                g.post(lc.InputReleased(k.epoch))
         if self.parts.on_message(k, m) or await self.resources.answer(k, m) or await self.children.answer(k, m):
             return
         is_current = k.epoch == g.life.epoch

@@ -77,6 +77,13 @@ class InputHeld:
 
 
 @record(frozen=True)
+class InputReleased:
+    """The keeper of ``epoch`` has thawed the guest."""
+
+    epoch: int
+
+
+@record(frozen=True)
 class Arrived:
     """The guest runs in the cell of ``epoch`` on ``host``, or is ``stored`` by its keeper."""
 
@@ -181,7 +188,8 @@ class Finished:
 
 
 Event = (
-    MoveAdvanced | OrderAnswered | InputHeld | Arrived | KeeperConnected | KeeperGone | ConditionChanged | HostReported | CellLost
+    MoveAdvanced | OrderAnswered | InputHeld | InputReleased | Arrived | KeeperConnected | KeeperGone | ConditionChanged
+    | HostReported | CellLost
     | Restarted | RestartFailed | Exited | RootExited | RootReported | DeputyDied | GuardTookOver | HomeShutsDown | Finished
 )  # fmt: skip
 
@@ -292,6 +300,8 @@ class Life(NamedTuple):
     keepers: frozenset[int] = frozenset()
     """The epochs whose keepers are connected."""
     is_input_held: bool = False
+    is_dumping: bool = False
+    """Whether the guest is frozen for a checkpoint.  A signal might or might not be in the images, and a stop signal makes CRIU fail."""
     is_host_dead: bool = False
     """Whether the pool has declared the guest's host dead."""
     may_restart: bool = True
@@ -336,6 +346,11 @@ class Life(NamedTuple):
 
     @property
     def can_signal(self) -> bool:
+        """Whether signals are forwarded now, and not queued."""
+        return self.is_reachable and not self.is_dumping
+
+    @property
+    def is_reachable(self) -> bool:
         """Whether a signal that is forwarded now reaches the copy that counts."""
         return self.state is State.ACTIVE and self.epoch in self.keepers and not self.is_stored and not self.is_input_held
 
@@ -401,11 +416,15 @@ class Life(NamedTuple):
                 return self._replace(keepers=self.keepers | {epoch})
             case KeeperGone(epoch=epoch):
                 return self._replace(keepers=self.keepers - {epoch})
+            case InputHeld(epoch=epoch) if epoch == self.epoch and not self.is_moving:
+                return self._replace(is_dumping=True)
+            case InputReleased(epoch=epoch) if epoch == self.epoch:
+                return self._replace(is_dumping=False)
             case InputHeld(epoch=epoch):
                 return self._replace(is_input_held=self.is_moving and epoch == self.source == self.epoch)
             case Arrived(epoch=epoch, host=host, stored=stored) if epoch > self.epoch:
                 condition = Condition.STORED if stored else Condition.STOPPED if self.condition is Condition.STOPPED else Condition.RUNNING
-                return self._replace(epoch=epoch, host=host, condition=condition, is_input_held=False, is_host_dead=False)
+                return self._replace(epoch=epoch, host=host, condition=condition, is_input_held=False, is_dumping=False, is_host_dead=False)
             case ConditionChanged(epoch=epoch, condition=condition, by_freezer=by_freezer) if epoch == self.epoch:
                 if not self.is_stored and (by_freezer or self.condition is not Condition.FROZEN):
                     return self._replace(condition=condition)

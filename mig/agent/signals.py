@@ -28,7 +28,7 @@ def to_message(s: link.Signal, sender: int = 0) -> home.Signal:
 
 
 class SignalForwarder:
-    """Sends signals to the guest's keeper, and queues them while the guest is being moved, stored or restarted."""
+    """Sends signals to the guest's keeper, and queues them while the guest is being moved, dumped, stored or restarted."""
 
     def __init__(self, guest: HomeGuest, send: Callable[[home.Signal], None], deputy: DeputyHandle, externals: Externals) -> None:
         self._guest, self._send, self._deputy, self._externals = guest, send, deputy, externals
@@ -48,7 +48,7 @@ class SignalForwarder:
         if self._guest.life.can_signal:
             self._send(to_message(s, s.pid))
         else:
-            self._queued.append(to_message(s))
+            self._queued.append(to_message(s, s.pid if self._guest.life.is_reachable else 0))
 
     def replay(self, signals: Iterable[home.Signal]) -> None:
         """Replace the queue with the signals that a restarted guest must get again."""
@@ -70,6 +70,10 @@ class SignalForwarder:
     async def watch_sigstop(self) -> None:
         """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""
         while True:
-            await poll(lambda: self._guest.life.word == "running" and self._deputy.is_stopped(), POLL_S)
-            if self._guest.life.word == "running" and self._deputy.is_stopped():
+            await poll(self._needs_sigstop, POLL_S)
+            if self._needs_sigstop():
                 self._send(home.Signal(sig=int(signal.SIGSTOP)))
+
+    def _needs_sigstop(self) -> bool:
+        life = self._guest.life
+        return life.word == "running" and not life.is_dumping and self._deputy.is_stopped()

@@ -313,7 +313,9 @@ class Children:
 
     def on_checkpoint(self, number: int, pids: Collection[int], kept: Collection[int]) -> None:
         """Reserve the PIDs of checkpoint ``number``: a restart revives processes that have exited since. ``kept``: older checkpoints."""
-        self._checkpoints = {n: c for n, c in self._checkpoints.items() if n in kept} | {number: (set(pids), [])}
+        members = set(pids)
+        undelivered = [dataclasses.replace(m, sender=0) for m in self._queued if m.pid in members]
+        self._checkpoints = {n: c for n, c in self._checkpoints.items() if n in kept} | {number: (members, undelivered)}
         self.wake()
 
     def on_restart(self, number: int) -> None:
@@ -327,14 +329,14 @@ class Children:
         return self._deputy.link
 
     def forward(self, m: ChildSignal) -> None:
-        """Send a signal to the keeper, or queue it while the guest is being moved, stored or restarted."""
+        """Send a signal to the keeper, or queue it while the guest is being moved, dumped, stored or restarted."""
         if self._is_shutdown(m.sig):
             return
         without_sender = dataclasses.replace(m, sender=0)
         for pids, signals in self._checkpoints.values():
             if m.pid in pids:
                 signals.append(without_sender)
-        self._queued.append(m if self._guest.life.can_signal else without_sender)
+        self._queued.append(m if self._guest.life.is_reachable else without_sender)
         self.flush()
         self._due.set()
 

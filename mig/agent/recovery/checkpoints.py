@@ -77,6 +77,7 @@ class Checkpoints:
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
         self._signals: list[tuple[int, home.Signal]] = []
+        self._undelivered: list[home.Signal] = []  # they have come during a dump, so they belong after its mark, if it gets one
         self._restarted_from = 0
         self._last_mark = 0  # the checkpoint after which the guest's effects are being logged
 
@@ -301,7 +302,14 @@ class Checkpoints:
     def log_signal(self, m: home.Signal) -> None:
         """Log a signal for the guest, so that it is sent again after a restart."""
         if self._opened:
-            self._signals.append((self._last_mark, m))
+            self._undelivered.append(m)
+            if not self._guest.life.is_dumping:
+                self.on_signals_sent()
+
+    def on_signals_sent(self) -> None:
+        """Record that later checkpoints contain the effect of all signals so far."""
+        self._signals += [(self._last_mark, m) for m in self._undelivered]
+        self._undelivered.clear()
 
     # -- restarting -----------------------------------------------------------------------------------------------------------------
 
@@ -394,7 +402,7 @@ class Checkpoints:
 
     def signals_since_restart_point(self) -> list[home.Signal]:
         """Return the signals that the guest got after the checkpoint from which it restarts."""
-        return [m for n, m in self._signals if n >= self._restarted_from]
+        return [m for n, m in self._signals if n >= self._restarted_from] + self._undelivered
 
     async def discard(self) -> None:
         """Delete the checkpoints and logs, because the guest now uses home's files directly, and its changes cannot be undone."""
@@ -403,7 +411,7 @@ class Checkpoints:
             self._opened = False
             await self._resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
             self._resources.externals.forget(-1)
-            self._signals.clear()
+            self._signals, self._undelivered = [], []
             self.kept.forget()
 
     async def on_root_exit(self, status: int) -> bool:

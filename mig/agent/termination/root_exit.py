@@ -44,7 +44,7 @@ class RootExit:
     def on_deputy_death(self) -> None:
         """Pass a SIGKILL on to the root alone if the other processes can continue without its deputy, and else to the whole guest."""
         life = self._guest.life
-        is_resting = life.can_signal and life.root is Root.ALIVE and not life.is_busy and not life.is_host_dead
+        is_resting = life.is_reachable and life.root is Root.ALIVE and not life.is_busy and not life.is_host_dead
         holds_memory = self._deputy.holder or self._deputy.has_originals
         is_fenced = self._resources.root or self._resources.has_undo_replica  # a guard and mosbatch stop a superseded copy by SIGKILL
         if is_resting and not (holds_memory or is_fenced) and self._substitution is None and self._children.have_living_deputies:

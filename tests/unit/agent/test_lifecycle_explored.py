@@ -96,6 +96,7 @@ def happenings(w: World, epochs: int) -> Iterator[tuple[World, lc.Event | None, 
     for k in life.keepers:
         yield w, lc.KeeperGone(k), k == e and not life.is_over  # other keepers exit by themselves
         yield w, lc.InputHeld(k), False
+        yield w, lc.InputReleased(k), life.is_dumping and k == e
         if k >= e and not life.is_stored:
             yield w, lc.Exited(k, 0), False
             yield w, lc.RootExited(k, 7), False
