@@ -28,6 +28,12 @@ _START_UP, _UNFINISHED = re.compile("0{0,6}1{1,3}2{1,3}"), re.compile(r"0{0,6}(1
 _MAX_USERS = 4096
 
 
+def _is_exiting(pid: int) -> bool:
+    with contextlib.suppress(ProcessLookupError):
+        return procfs.stat(pid).is_exiting
+    return True
+
+
 class OffsetQueries:
     """Records the calls of lseek(2) in ``cgroup`` on the files ``shared``. All methods block, and may be called from any thread."""
 
@@ -47,6 +53,7 @@ class OffsetQueries:
         self._users: dict[int, dict[int, int]] = {}  # by PID: each descriptor's shared inode, or 0, when it was last seen
         self._asked: set[int] = set()
         self._lock = threading.Lock()
+        self._polling = threading.Lock()  # the calls that a poll has taken are in none of the above until it ends
 
     def start(self, pids: Iterable[int]) -> None:
         """Ignore the calls so far, which are CRIU's, and note the descriptors of the restored, still frozen processes."""
@@ -61,9 +68,11 @@ class OffsetQueries:
 
     def note_user(self, pid: int) -> None:
         """Note which shared files the process has open, so that its calls can be attributed after its exit."""
-        if not self._calls or procfs.state(pid) in (None, "Z"):
+        if not self._calls or _is_exiting(pid):
             return
         found = self._read_files(pid)
+        if _is_exiting(pid):  # the descriptors that were read last may be missing
+            return
         with self._lock:
             self._users[pid] = self._users.pop(pid, {}) | found
             self._places |= {(fd, ino) for fd, ino in found.items() if ino}
@@ -72,6 +81,10 @@ class OffsetQueries:
 
     def poll(self, *, is_last: bool = False) -> None:
         """Attribute the new calls to files, before the kernel overwrites their records. ``is_last``: the guest makes no more for now."""
+        with self._polling:
+            self._attribute_calls(is_last=is_last)
+
+    def _attribute_calls(self, *, is_last: bool) -> None:
         with self._lock:
             calls, self._pending = self._pending, {}
             for pid, call in self._new_calls(now := tracepoints.now_ns()):
