@@ -38,6 +38,8 @@ from tests.support.waiting import PATIENCE
 WORK = "/run/mig/work"
 ROOT_EXIT, SUCCESSOR, SAVED = "the root has exited", r"continuing as guest (\d+)", r"checkpoint \d+ is complete"
 """Lines of an agent's log."""
+FREED_LOCKS = r"(?m)^mosrun: .*: its file server was killed, so its file locks were free for a time; .*\n"
+"""The warning that a job on a terminal gets among its output."""
 
 
 class Chaos:
@@ -166,9 +168,11 @@ class Chaos:
             self.seen["refused while omdiscd restarted"] += 1
             return
         self._keep(job, r.stdout)
+        if job.first_pid in self._no_locks:
+            r.stdout = re.sub(FREED_LOCKS, "", r.stdout)
         outputs, files = job.outcome(r, self.expected)
         for output, expected in outputs:
-            wrong = next((x for x in zip(output.splitlines(), expected.splitlines(), strict=False) if x[0] != x[1]), "")
+            wrong = next((x for x in zip(output.splitlines(), expected.splitlines(), strict=False) if x[0] != x[1]), output[-500:])
             is_prefix = expected.startswith(output.removesuffix("Killed\n"))
             assert is_prefix, self.tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
         label = f"{kind} family" if isinstance(job, Family) else kind
