@@ -81,6 +81,7 @@ def test_who_shares_memory_with_a_program_at_home_comes_home(lab: Any) -> None:
             other.do(f"m[200] = {i}")
             guest.do(f"m[100] += 1; assert m[200] == {i}")
             assert other.ask("m[100]") == i + 2
+        lab.wait_for(lambda: lab.events("n1", kind="move", outcome="arrived", pid=guest.pid, to="n1"), "the move is reported")
         assert where(lab, guest.pid) == "n1"
         said = lab.run("n1", ["mosctl", "events", "--json"]).stdout
         assert f"({other.pid}) at home uses memory of /tmp/shared" in said
