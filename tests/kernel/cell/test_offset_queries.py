@@ -13,7 +13,7 @@ import pytest
 
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.model import SharedFile
-from tests.kernel.cell.test_overruns import group
+from tests.support.traced_cgroup import group
 from tests.support.waiting import PATIENCE
 
 __all__ = ["group"]  # fixtures

@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,19 +17,14 @@ from mig.agent.children.signal_gap import SignalGap
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.children.parent_death import DeathSignals
 from mig.cell.children.probes import PidProbes
-from mig.kernel import hierarchies
 from mig.messages.children import ParentDeathSignal, Probed
 from mig.pids.ranges import singles
+from tests.support.traced_cgroup import group
 
 FIRST = 4_190_000
+__all__ = ["group"]  # fixtures
+
 PRELUDE = "import ctypes, os; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); libc = ctypes.CDLL(None)"
-
-
-@pytest.fixture
-def group() -> Iterator[Path]:
-    (path := hierarchies.find(hierarchies.of(os.getpid())).path / f"overruns-{os.getpid()}").mkdir()
-    yield path
-    path.rmdir()
 
 
 def run_in(group: Path, code: str) -> int:
