@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 BETWEEN_S = 0.005
 """Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
-MAX_BACKOFF_S = 0.15
+MAX_BACKOFF_S = 0.03
 """The most seconds to which that grows while the events are irrelevant.  Requests and input still process them at once.
 
 A compiler at home causes such events in every file server: it opens headers, and writes to /tmp.
