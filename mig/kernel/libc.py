@@ -71,7 +71,7 @@ CLOSE_RANGE_CLOEXEC = 4
 SPLICE_F_NONBLOCK = 2
 
 AT_FDCWD, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x2000, 0x4000
-STATX_INO, STATX_SIZE = 0x100, 0x200
+STATX_TYPE, STATX_INO, STATX_SIZE = 1, 0x100, 0x200
 
 NR_capset = 126
 NR_pivot_root = 155
@@ -220,20 +220,27 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
     _syscall("close_range", NR_close_range, first, last, flags)
 
 
+def _statx(path: str, flags: int, mask: int) -> bytes:
+    name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
+    _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), flags, mask, ctypes.addressof(b))
+    return b.raw
+
+
+def type_and_inode(path: str) -> tuple[int, int]:
+    """Return a path's ``S_IFMT`` bits and inode from the kernel's cached attributes."""
+    mode, inode = struct.unpack_from("=H2xQ", _statx(path, AT_STATX_DONT_SYNC, STATX_TYPE | STATX_INO), 28)
+    return mode & 0o170000, inode
+
+
 def identity(path: str) -> tuple[int, int]:
     """Return a path's device and inode from the kernel's cached attributes, so that an unresponsive file server cannot block the call."""
-    name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
-    _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), AT_STATX_DONT_SYNC, STATX_INO, ctypes.addressof(b))
-    inode, major, minor = struct.unpack_from("=Q96xII", b, 32)
+    inode, major, minor = struct.unpack_from("=Q96xII", _statx(path, AT_STATX_DONT_SYNC, STATX_INO), 32)
     return os.makedev(major, minor), inode
 
 
 def size(path: str, *, cached: bool) -> int:
     """Return a file's size as the kernel has ``cached`` it, or else as its file server reports it now."""
-    name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
-    flags = AT_STATX_DONT_SYNC if cached else AT_STATX_FORCE_SYNC
-    _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), flags, STATX_SIZE, ctypes.addressof(b))
-    return int(struct.unpack_from("=Q", b, 40)[0])
+    return int(struct.unpack_from("=Q", _statx(path, AT_STATX_DONT_SYNC if cached else AT_STATX_FORCE_SYNC, STATX_SIZE), 40)[0])
 
 
 def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:

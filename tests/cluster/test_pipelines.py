@@ -206,6 +206,16 @@ def test_a_shell_that_has_missed_sigpipe_gets_a_warning(lab: Any, then: str, to:
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("then", ["echo more", "env echo more"])
+def test_a_failed_write_counts_if_the_pipe_broke_during_a_redirection(lab: Any, then: str) -> None:
+    """The shell has the pipe only as its descriptor 10 at that time."""
+    broken = 'import os, select; p = select.poll(); p.register(os.open(f"/proc/{os.getppid()}/fd/10", 1), 0); os.mkdir("written"); p.poll()'
+    writer = f"trap '' PIPE; head -c 300000 /dev/zero; {{ python3 -c '{broken}'; }} > log; {then} 2> /dev/null || echo failed >&2"
+    job = 'cd /tmp/d; mosrun -N n2 sh -c "$0" | until test -e written; do sleep 0.05; done'
+    assert lab.run("n1", ["bash", "-c", job, writer], 1000, check=True).stderr == "failed\n"
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("then", "is_warned"),
     [
