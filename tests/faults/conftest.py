@@ -18,7 +18,7 @@ from omtools.moslab import power
 
 from tests.cluster.conftest import LabUnderTest, lab, own_lab, shared_lab
 from tests.guests.build import Guests, build
-from tests.support.faults.helpers import end_standby
+from tests.support.faults.helpers import describe_waits, end_standby
 from tests.support.lab.helpers import node_of
 from tests.support.waiting import PATIENCE, until
 
@@ -248,6 +248,7 @@ class Background:
     """``migrate`` in a thread of its own."""
 
     def __init__(self, job: Job, to: str, *options: str) -> None:
+        self._job = job
         self.result: subprocess.CompletedProcess[str] | None = None
         self.began = time.monotonic()
         self.took = 0.0
@@ -259,10 +260,11 @@ class Background:
         self._thread = threading.Thread(target=work, daemon=True)
         self._thread.start()
 
-    def wait(self) -> subprocess.CompletedProcess[str]:
-        """Its end."""
+    def wait(self, what: str = "") -> subprocess.CompletedProcess[str]:
+        """Its end. A failure names ``what``."""
         self._thread.join(PATIENCE)
-        assert self.result is not None, f"migrate has not ended after {PATIENCE:g} s"
+        if self.result is None:
+            pytest.fail(f"migrate has not ended after {PATIENCE:g} s: {what}\n{describe_waits(self._job.lab)}\n{self._job.describe()}")
         return self.result
 
 

@@ -62,7 +62,7 @@ def note_failure(report: pytest.TestReport | pytest.CollectReport) -> None:
             f.write(f"{report.nodeid}\n")
         lines = [line[:300] for line in report.longreprtext.splitlines() if line.startswith((">", "E "))]
         with Path(heap(), "errors").open("a") as f:
-            f.write("\n".join([report.nodeid, *lines[:4], *lines[4:][-4:], ""]))
+            f.write("\n".join([report.nodeid, *lines[:12], *lines[12:][-8:], ""]))
 
 
 def run(session: pytest.Session) -> bool | None:

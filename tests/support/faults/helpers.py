@@ -47,6 +47,15 @@ def helpers(lab: LabUnderTest) -> list[Helper]:
     return found
 
 
+def describe_waits(lab: LabUnderTest) -> str:
+    """One line for each node, with the kernel function in which each of its helpers waits."""
+    waits = {node.name: "" for node in lab.lab.nodes}
+    for h in helpers(lab):
+        with contextlib.suppress(OSError):  # it has exited
+            waits[h.node] += f" {h.kind[4:] or h.kind}={Path(f'/proc/{h.pid}/wchan').read_text()}"
+    return "\n".join(f"{node}:{text}" for node, text in waits.items())
+
+
 def idle(lab: LabUnderTest, node: str) -> list[int]:
     """The agents and keepers of a node that stand by, as the machine sees them."""
     pids = _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path))
