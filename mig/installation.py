@@ -24,7 +24,7 @@ def kind(prefix: Path | None = None, modules: Path | None = None) -> Kind:
     prefix, modules = prefix or paths.prefix(), modules or paths.MODULES
     if modules.parts[-2:] == ("python3", "dist-packages"):  # only the distribution installs here (no minor version in the path)
         return "package"
-    if prefix.name == ".venv" and (prefix.parent / "tools" / "omdev" / "setup" / "bootstrap.sh").exists():
+    if prefix.name == ".venv" and os.path.exists(prefix.parent / "tools/omdev/setup/bootstrap.sh"):  # Path.exists raises on a dead mount
         return "clone"
     return "python"
 

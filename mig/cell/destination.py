@@ -193,6 +193,7 @@ class DestinationKeeper(KeeperBase):
             if self._no_network:  # its packets would bypass the output barrier of the relay, which writes behind already
                 raise MigError(f"{self.node.name} cannot give it home's network: {self._no_network}", hint="try again")
             self.mount_id = self.request.mount or ""
+            parked.unhold()
             return parked
         self.mount_id = (new := os.urandom(MOUNT_ID_SIZE)).hex()
         return mount.connect(*self.request.files, self.request.token, mount_id=new, dial=self._dial)
@@ -470,8 +471,9 @@ class DestinationKeeper(KeeperBase):
             return
         if self.row.state == "moving" and not self.row.host_pid:
             log.error("before the resume: %s", why)
+            with contextlib.suppress(OSError):
+                self.conn.shutdown(socket.SHUT_RDWR)  # unlike a close, this ends a wait for GO
             self._prepared.end()  # this fails the restore or the barrier, which aborts the move
-            self.conn.close()
             return
         log.error("memory is lost: %s; killing the guest", why)
         self._tasks.spawn(self._report_lost(why))

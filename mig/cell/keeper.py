@@ -284,6 +284,7 @@ class Keeper(RunningKeeper):
         self._prepare_dump(order)
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
+        self._departure = runner.machine
         try:
             result = await runner.run(timeout, stretch=order.stretch)
         finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import signal
@@ -31,6 +32,7 @@ from mig.messages import home
 from mig.messages.children import Origin
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart, KeepersRequest
+from mig.migration.machine import Source
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
 from mig.os_errors import failure
@@ -47,6 +49,8 @@ class RunningKeeper(DestinationKeeper):
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
         self._moving: Runner | None = None
+        self._departure: Source | None = None
+        """The state machine of the present or last move of the whole guest."""
         self._without_files = False
         self._kept, self._has_arrived = threading.Event(), asyncio.Event()
         self._has_exited = self._is_stop_held = self._has_parent_exited = False
@@ -400,25 +404,36 @@ class RunningKeeper(DestinationKeeper):
             await beat(1)
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
-        """Kill the guest when the connection to home's file server is lost. Runs in a thread, because the event loop may block on a
-        file.
+        """Kill the guest and abort the mount when the connection to home's file server is lost.
+
+        Runs in a thread, and never waits for the event loop before the abort, because that may be blocked on a file.
         """
         if not files.wait_down(self._unwatch):
             os.close(self._unwatch)
             return
-        if self._holds_files and not self._kept.is_set():  # the arrival may be blocked on a file
-            self._without_files = True
-            with contextlib.suppress(FileNotFoundError):  # the move was aborted, and the cell is gone
-                self.prepared.cell.begin_kill()
-            files.release()
+        if not self._holds_files:  # the mount aborts itself, which fails the arrival
+            return
+        self._without_files = True  # first: a rollback that we do not see below sees this
+        if (move := self._departure) is not None and (move.committed or move.has_arrived):
+            files.release()  # the frozen original stays, because its copy may need its memory
+            while move.committed:
+                time.sleep(0.05)
+            if move.has_arrived:
+                return
+        self.kill_if_without_files()
+        files.release()
         self._kept.wait()
-        while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
-            time.sleep(0.05)  # the move may still succeed
-        if not (self.over.is_set() or self.holding):
-            self._without_files = True
-            self.prepared.cell.begin_kill()
-            files.release()
+        if not self.over.is_set():
             loop.call_soon_threadsafe(lambda: self._tasks.spawn(self._end_without_files()))
+
+    def kill_if_without_files(self) -> None:
+        """Kill the guest if its mount is down. It must not run once that is aborted, because it would take the errors for real ones."""
+        if self._without_files:
+            try:
+                self.prepared.cell.begin_kill()
+            except OSError as e:
+                if e.errno not in (errno.ENOENT, errno.ENODEV):  # the cell is gone already
+                    raise
 
     async def _end_without_files(self) -> None:
         if self._moving is not None:

@@ -211,6 +211,11 @@ class Source:
         """Whether the commit has been written and the outcome is still open, so that the process may be running elsewhere."""
         return self.state in (State.COMMITTED, State.IN_DOUBT)
 
+    @property
+    def has_arrived(self) -> bool:
+        """Whether the move is over, and the process runs at its destination."""
+        return self.state is State.DONE and bool(self.begun)
+
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event and return the resulting instructions. Raises :class:`InvalidTransition` if the state does not allow it."""
         self.story.append(event)

@@ -236,6 +236,22 @@ def test_the_death_of_an_idle_helper_harms_no_job(lab: Any, node: str, name: str
 
 
 @pytest.mark.thorough
+def test_the_file_server_dies_while_the_next_job_starts(lab: Any) -> None:
+    """The start must fail over, and not wait for the mount that the previous guest has left."""
+    away(lab, "echo 1 > file; cp /bin/cat program")
+    (agent,), (keeper,) = idle(lab, "n1"), idle(lab, "n2")
+    server, fault = child(agent, FILE_SERVER), lab.path("n2", "/run/mig/faults/before_restore")
+    fault.write_text("hang")
+    pid = lab.spawn("n1", ["mosrun", "-N", "n2", f"{AT}/program", f"{AT}/file"], uid=USER)
+    lab.wait_for(fault.with_suffix(".hit").exists, "the program is about to start")
+    os.kill(server, signal.SIGKILL)
+    fault.unlink()
+    lab.wait_for(lambda: not lab.alive("n1", pid) and procfs.state(keeper) in (None, "Z"), "the job and its first keeper have exited")
+    assert lab.output("n1", pid).splitlines()[-1] == "1"
+    assert not [e for e in lab.events("n1", pid=pid) if "took longer" in str(e)]
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_no_helper_outlives_its_omdiscd_without_a_guest(lab: Any, node: str) -> None:
     away(lab, "true")

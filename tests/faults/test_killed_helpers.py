@@ -6,6 +6,7 @@ import os
 import random
 import signal
 import socket
+import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from tests.support.faults.checkpointed_job import Expected, Surviving, expected
 from tests.support.faults.helpers import FATAL, helpers, kill, kill_one
 from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
 from tests.support.lab.helpers import servant, where
+from tests.support.waiting import PATIENCE
 
 __all__ = ["expected"]  # a fixture
 
@@ -49,6 +51,49 @@ def test_home_s_files_are_gone_while_it_is_about_to_move_on(lab: LabUnderTest, j
     job.until(job.gone, "it ends")
     assert len(events(lab, job, "lost")) == 1 and move.wait().returncode == 4
     nothing_left(lab)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("outcome", ["arrives", "is rolled back"])
+def test_home_s_files_are_gone_after_the_commit(lab: LabUnderTest, job: Job, faults: Faults, outcome: str) -> None:
+    """Accesses to them must fail, because the source's keeper makes some too. Its frozen original must never see such a failure."""
+    job.move("n2")
+    job.runs_once("n2")
+    (original,) = job.copies()
+    faults.set(HOME, "before_running", "hang")
+    move = Background(job, "home")
+    faults.wait(HOME, "before_running")
+    kill(lab, HOME, "mig.agent.fileserver")
+    assert subprocess.run(["stat", f"/proc/{original}/root/tmp/none"], capture_output=True, timeout=PATIENCE, check=False).returncode
+    assert original in job.copies()
+    if outcome == "arrives":
+        faults.clear(HOME, "before_running")
+        assert move.wait().returncode == 0
+        job.runs_once(HOME)
+        job.end()
+    else:
+        kill(lab, HOME, "mig.cell.keeper")
+        assert move.wait().returncode == 4
+        job.until(lambda: job.gone() and events(lab, job, "lost"), "it ends, and home tells of it")
+        assert "ERROR" not in lab.output(HOME, job.pid)
+        nothing_left(lab)
+
+
+@pytest.mark.thorough
+def test_its_memory_is_lost_while_the_copy_waits_for_go(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    """The destination must abort, or the original would stay frozen and in doubt."""
+    faults.set(HOME, "after_commit", "hang")
+    move = Background(job, "n2", "--mode", "post-copy")
+    faults.wait(HOME, "after_commit")
+    victims = [h.pid for h in helpers(lab) if h.kind in ("mig-pager", "mig-guardian")]
+    for sig in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in victims:
+            os.kill(pid, sig)
+    job.until(lambda: "n2" not in job.copies().values(), "the copy is killed")
+    faults.clear(HOME, "after_commit")
+    assert move.wait().returncode == 4
+    job.runs_once(HOME)
+    job.end()
 
 
 def test_who_leads_the_session_of_its_terminal(lab: LabUnderTest) -> None:
@@ -291,10 +336,10 @@ class Killer:
         move = Background(job, "home" if to == HOME else to)
         time.sleep(self._chance.uniform(0, self._took))
         victim = kill_one(job.lab, self._chance)
-        said = move.wait()
+        what = f"{n}: {at} to {to}, {victim} was killed; seed {self._seed}"
+        said = move.wait(what)
         self._took = move.took if said.returncode == 0 else self._took
-        what = f"{n}: {at} to {to}, {victim} was killed, status {said.returncode} {said.stderr}; seed {self._seed}"
-        return victim.kind if victim else "nobody", what
+        return victim.kind if victim else "nobody", f"{what}; status {said.returncode} {said.stderr}"
 
     def count(self, kind: str, outcome: str) -> None:
         """What has come of it; all of that is told now and then."""

@@ -147,6 +147,9 @@ class FuseMount:
             links.abort_on_death(self._abort_file)
             links.ignore_releases(self._notify)
         self._notifications = pump.NotificationPump(first, self._notify, self.down, self._generations)
+        self._start_watcher()
+
+    def _start_watcher(self) -> None:
         watcher = threading.Thread(target=self._release_unless_held, name="mount", daemon=True)
         watcher.start()
         self._watcher = watcher
@@ -163,6 +166,13 @@ class FuseMount:
         os.eventfd_write(self._held, 1)  # in this order: if the watcher has seen only that the mount is down, we see it too
         if readable(self.down, seconds=0):
             raise MountError("the connection to home's files has ended")
+
+    def unhold(self) -> None:
+        """Undo :meth:`hold` for the next guest, whose start would otherwise block on a mount that is down."""
+        if self._watcher is not None:
+            self._watcher.join()
+        os.eventfd_read(self._held)
+        self._start_watcher()
 
     def park(self) -> None:
         """Detach the mount from its mount point, and keep it with its caches for :meth:`unpark`.  Raises ``OSError``."""
