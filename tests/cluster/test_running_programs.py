@@ -38,14 +38,17 @@ def test_one_that_has_exited_can(lab: Any) -> None:
 
 
 @pytest.mark.thorough
-def test_a_write_that_cannot_be_denied_is_reported(lab: Any) -> None:
+@pytest.mark.parametrize("then", [":", "touch -r old prog.so"], ids=["new mtime", "same mtime"])
+def test_a_write_that_cannot_be_denied_is_reported(lab: Any, then: str) -> None:
     """A file of root's with the name of a library has no permission events, like those in /usr/bin.
 
     Home's kernel denies the write until the original's memory is released, which may be after the guest has begun to run. The second
     open drops the pages that the host has read between the first one and its write.
     """
-    overwrite = "while dd if=new of=prog.so conv=notrunc 2>&1 | grep -q 'Text file busy'; do sleep 0.05; done; : >> prog.so"
-    start = "mv prog prog.so; chmod 777 .; setpriv --reuid 1000 --regid 1000 --clear-groups mosrun -N n2 ./prog.so"
+    overwrite = f"while dd if=new of=prog.so conv=notrunc 2>&1 | grep -q 'Text file busy'; do sleep 0.05; done; {then}; : >> prog.so"
+    if then != ":":  # the guest must not read while the mtime differs
+        overwrite = f"kill -STOP $!; until mosps | grep -q stopped; do sleep 0.1; done; {overwrite}; kill -CONT $!"
+    start = "touch -r prog old; mv prog prog.so; chmod 777 .; setpriv --reuid 1000 --regid 1000 --clear-groups mosrun -N n2 ./prog.so"
     said = lab.run("n1", f"{SETUP}{start} & await runs; {overwrite}; touch go; wait $!", 0)
     assert (said.returncode, said.stdout) == (74, "old\nnew\n") and said.stderr.count("prog.so was overwritten while it ran") == 1
 

@@ -165,7 +165,7 @@ class SharingTracker:
     def was_opened_at(self, key: Key, version: Version) -> None:
         """Record that a host had opened the file by itself when it had this ``version``, and may be executing that."""
         if (use := self._uses.get(key)) is not None and use.program is not None:
-            use.program, use.was_shared = (version[2], version[0]), time.monotonic()
+            use.program, use.was_shared = version, time.monotonic()
 
     def is_program(self, key: Key) -> bool:
         """Return whether :meth:`check_program` may block for the file."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from mig.homefs.guest import Key
+from mig.homefs.node import Version
 
 LATELY_S = 2.0
 """Seconds for which a file stays LATELY_SHARED: twice the attribute timeout."""
@@ -50,7 +51,7 @@ class FileState:
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
     scanned_at: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
-    program: tuple[int, int] | None = None  # size and mtime of an executable file: mig.homefs.special.programs
+    program: Version | None = None  # of an executable file: mig.homefs.special.programs
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when the file was last known to be shared
     generation: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file

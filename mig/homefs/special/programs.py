@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from mig import timeouts
 from mig.homefs.coherence.file_state import FileState
+from mig.homefs.node import version
 
 _ANSWER_S = 1.0
 """Seconds for which a request waits for the keeper, whose answer may itself wait for a write that is queued behind that request."""
@@ -35,13 +36,15 @@ class RunningPrograms:
         """Note the version of a file that the guest has opened for reading, if it is executable. May block like :meth:`check`."""
         self.check(use, fd)
         st = os.fstat(fd)
-        use.program = (st.st_size, st.st_mtime_ns) if st.st_mode & 0o111 else None
+        use.program = version(st) if st.st_mode & 0o111 else None
 
     def check(self, use: FileState, fd: int) -> None:
         """Report if the file has changed while the guest executes it. After a change, this waits for the keeper's answer."""
-        if use.program is None or use.writers or (use.knowable and not use.who and not use.was_shared):
+        if (known := use.program) is None or use.writers or (use.knowable and not use.who and not use.was_shared):
             return
-        if use.program == ((st := os.fstat(fd)).st_size, st.st_mtime_ns):
+        (mtime, ctime, size), st = known, os.fstat(fd)
+        may_have_reset_mtime = use.who and st.st_nlink and st.st_ctime_ns != ctime  # replacing the file changes its ctime too
+        if (mtime, size) == (st.st_mtime_ns, st.st_size) and not may_have_reset_mtime:
             return
         path, is_answered = os.readlink(f"/proc/self/fd/{fd}"), threading.Event()
 
