@@ -18,6 +18,6 @@ int main(int argc, char **argv)
 	if (offer >= 0)
 		await_start(offer, argv[0], argv + 1);
 	execv(argv[0], argv + 1);
-	fprintf(stderr, "mosrun: %s: %s\n", argv[0], strerror(errno));
+	fprintf(stderr, "mosrun: %s (%d) could not be executed at home, and has not run: %s; run this step again\n", argv[0], getpid(), strerror(errno));
 	return 126;
 }
