@@ -21,7 +21,7 @@ SOURCES = {
     "step-start": ("step_start.c", "mosrun_start.c", "mosrun.h"),
     "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
     "sandbox.so": ("sandbox/preload.c",),
-    "shim.so": ("criu/shim.c",),
+    "shim.so": ("criu/shim.c", "criu/job_control.c"),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
@@ -43,6 +43,11 @@ def sources(name: str) -> list[Path]:
 def version(name: str) -> str:
     """Return the version of a compiled helper: the SHA-256 of its sources."""
     return hashlib.sha256(b"".join(f.read_bytes() for f in sources(name))).hexdigest()
+
+
+def shim_version() -> str:
+    """Return the version that is compiled into shim.so. It covers only shim.c, which running helpers of older versions hash too."""
+    return hashlib.sha256(sources("shim.so")[0].read_bytes()).hexdigest()
 
 
 def record(libexec: Path, name: str) -> Path:

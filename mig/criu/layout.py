@@ -7,14 +7,13 @@ in a lab node and inside a cell whose root is another machine's: nothing is look
 from __future__ import annotations
 
 import functools
-import hashlib
 import importlib
 import os
 import sys
 import types
 from typing import Any
 
-from mig import installation, paths
+from mig import binaries, installation, paths
 from mig.criu.log import CriuError
 
 CELL_BASE = "/.cell/criu"
@@ -78,8 +77,7 @@ def shim_problem() -> str:
             compiled = f.read()
     except FileNotFoundError:
         return f"there is no {shim}"
-    with open(os.path.join(os.path.dirname(__file__), "shim.c"), "rb") as f:
-        source = hashlib.sha256(f.read()).hexdigest()
+    source = binaries.shim_version()
     return "" if f"mig-shim-source:{source}".encode() in compiled else f"{shim} was compiled for another version of mig"
 
 

@@ -244,6 +244,8 @@ class Conversion:
         siblings = [t for t in self.threads if t != self.pid]
         # a group-stopped or running sibling is killed by the exec; as its tracer we must reap it
         self.leader.syscall("execveat", *self._exec, AT_EMPTY_PATH, event=PTRACE_EVENT_EXEC, reap=siblings)
+        if siblings and self.leader.has_begun_group_stop and not procfs.status(self.pid).shd_pending >> (signal.SIGCONT - 1) & 1:
+            os.kill(self.pid, signal.SIGSTOP)  # the exec has cancelled that stop, which the siblings had not joined
 
     def start_deputy(self) -> Deputy:
         """Resume the new deputy and wait for its hello, after which it catches signals."""

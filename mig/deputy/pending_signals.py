@@ -74,6 +74,7 @@ class DumpedSignals:
                     self._dumped[pid] = in_images(number)
                 if will_stop(number):
                     self._stopping.append(pid)
+                    self._dumped[pid] = [s for s in self._dumped.get(pid, ()) if s[0] != signal.SIGCONT]  # the copy's stop discards it
 
     def __bool__(self) -> bool:
         return bool(self._dumped or self._stopping)

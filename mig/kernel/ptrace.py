@@ -136,6 +136,8 @@ class Tracee:
         self.insn = 0
         self.is_group_stopped = False
         """Whether a stop signal was in effect at the last :meth:`wait_stop`."""
+        self.has_begun_group_stop = False
+        """Whether an injected call has delivered a SIGSTOP."""
         self.options = options
         self._suspend = suspend_seccomp
         self._work = user_regs_struct()
@@ -298,6 +300,7 @@ class Tracee:
             else:
                 # only SIGSTOP gets past the mask: let it count, the group stop then holds after the detach; an EVENT_STOP passes nothing
                 sig = passed_on(status)
+                self.has_begun_group_stop |= sig == signal.SIGSTOP
         result = ctypes.c_long(self.getregs().rax).value
         if -4096 < result < 0:
             raise InjectedError(-result, f"{name} in process {self.tid}: {os.strerror(-result)}")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.faults.conftest import Faults
-from tests.support.lab.helpers import wait_text
+from mig.kernel import procfs
+from tests.faults.conftest import Background, Faults
+from tests.support.lab.helpers import servant, wait_text
 from tests.support.waiting import first
 
 USER = 1000
@@ -55,7 +58,75 @@ def test_the_job_runs_on_after_its_sigcont(lab, case):
             faults.clear(node, point)
         move.result()
     if continue_at == "end":
-        lab.wait_for(lambda: [g["state"] for g in lab.guests("n1") if g["pid"] == int(pid)] == ["stopped"], "the guest is stopped")
+        lab.wait_for(lambda: is_stopped(lab, int(pid)), "the guest is stopped")
     reach("end")
     lab.path("n1", f"{name}.go").touch()
     assert wait_text(lab, f"{name}.status") == "37"
+
+
+def is_stopped(lab, pid):
+    return [g["state"] for g in lab.guests("n1") if g["pid"] == pid] == ["stopped"]
+
+
+@pytest.mark.parametrize(
+    "case", first(1, [(last, outcome) for outcome in ("arrives", "fails") for last in ("SIGCONT", "SIGSTOP")]), ids="-".join
+)
+def test_it_is_stopped_and_continued_throughout_the_dump(lab, job, faults, case):
+    """As by cpulimit(1). The job has several threads."""
+    last, outcome = case
+    (original,) = job.copies()
+    for point in ("after_freeze", "after_dump"):
+        faults.set("n1", point, "hang")
+    if outcome == "fails":
+        faults.set("n2", "at_barrier", "fail")
+    move = Background(job, "n2")
+    faults.wait("n1", "after_freeze")
+    faults.clear("n1", "after_freeze")
+    while not faults.hit("n1", "after_dump") and move.result is None:
+        for sig in sorted(("SIGSTOP", "SIGCONT"), key=last.__eq__):
+            os.kill(original, signal.Signals[sig])
+            time.sleep(0.0005)
+    faults.clear("n1", "after_dump")
+    said = move.wait()
+    assert "at_barrier" in said.stderr if outcome == "fails" else said.returncode == 0, said.stderr
+    if last == "SIGSTOP":
+        job.until(lambda: procfs.state(original) == "T" and (outcome == "fails" or is_stopped(lab, job.pid)), "it is stopped")
+        os.kill(original, signal.SIGCONT)
+    job.runs_once("n1" if outcome == "fails" else "n2")
+    job.end()
+
+
+@pytest.mark.thorough
+def test_a_job_with_threads_keeps_a_sigstop_from_after_its_dump(lab, job, faults):
+    faults.set("n2", "at_barrier", "hang")
+    move = Background(job, "n2")
+    faults.wait("n2", "at_barrier")
+    lab.signal("n1", job.pid, signal.SIGSTOP)
+    faults.clear("n2", "at_barrier")
+    assert move.wait().returncode == 0
+    job.until(lambda: is_stopped(lab, job.pid), "it is stopped")
+    lab.signal("n1", job.pid, signal.SIGCONT)
+    job.runs_once("n2")
+    job.end()
+
+
+@pytest.mark.thorough
+def test_a_pending_sigtstp_and_another_signal_are_each_handled_once(lab, faults):
+    with servant(lab) as s, ThreadPoolExecutor() as pool:
+        s.do("import signal; got = []; [signal.signal(n, lambda n, _: got.append(n)) for n in (signal.SIGUSR1, signal.SIGTSTP)]")
+        faults.set("n1", "after_freeze", "hang")
+        move = pool.submit(lab.run, "n1", ["migrate", str(s.pid), "n2"], check=True)
+        faults.wait("n1", "after_freeze")
+        lab.run("n1", f"kill -USR1 {s.pid}; kill -TSTP {s.pid}", check=True)
+        faults.clear("n1", "after_freeze")
+        move.result()
+        assert s.ask("sorted(got)") == [signal.SIGUSR1, signal.SIGTSTP]
+
+
+@pytest.mark.thorough
+def test_a_blocked_sigcont_stays_pending(lab):
+    with servant(lab) as s:
+        s.do("import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCONT]); os.kill(os.getpid(), signal.SIGCONT)")
+        for node in ("n2", "n3", "home"):
+            s.move(node)
+            assert s.ask("[*map(int, signal.sigpending())]") == [signal.SIGCONT]

@@ -52,7 +52,7 @@ def build(libexec: Path) -> None:
 
 def _options(name: str) -> tuple[str, ...]:
     # mig.criu.layout asks the shim itself from which source it is
-    return (*_FLAGS[name], *((f'-DMIG_SOURCE="{binaries.version(name)}"',) if name == "shim.so" else ()))
+    return (*_FLAGS[name], *((f'-DMIG_SOURCE="{binaries.shim_version()}"',) if name == "shim.so" else ()))
 
 
 def _key(name: str) -> str:
