@@ -106,6 +106,7 @@ class MountLocks(Protocol):
     leaving: bool
 
     def old_locks(self) -> Sequence[OldLocks]: ...
+    def stay(self) -> None: ...
     def drop(self) -> None: ...
     def forget(self) -> None: ...
 
@@ -239,7 +240,6 @@ class GuestLocks:
             for m in self._mounts:
                 if not m.leaving:
                     m.drop()
-                m.leaving = False
             deadline = time.monotonic() + timeouts.LOCK_HOLDER()
             while (lost := sum(o.take_again() for o in self._old if o.fd >= 0)) and time.monotonic() < deadline:
                 time.sleep(0.01)
@@ -247,6 +247,8 @@ class GuestLocks:
                 self.warn(f"other processes took {lost} of its file locks during a move that failed", unreliable=True)
             self._end()
             self.free()
+            for m in self._mounts:
+                m.stay()
             return lost
 
     def _end(self) -> None:

@@ -9,12 +9,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from mig import timeouts
 from mig.homefs import protocol as p
+from mig.homefs import threads
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.flock import Flocks
@@ -49,6 +52,9 @@ class LockTable:
         self._closing: set[int] = set()  # handles that got a FLUSH, and whose RELEASE may follow
         self.leaving = False
         """Whether this mount's guest is frozen and will resume elsewhere with these locks."""
+        self._deferred: deque[Callable[[], None]] = deque()
+        """The closes while :attr:`leaving`.  The original's death must not unlock the descriptions that its copy has inherited."""
+        self._replaying = threading.Lock()
         guest.join(self)
 
     # -- requests ------------------------------------------------------------------------------------------------------------------
@@ -56,6 +62,7 @@ class LockTable:
     def ask(self, node: int, body: memoryview, unique: int, answer: Answer, *, wait: bool) -> None:
         """SETLK and SETLKW: take, change or drop a lock; ``answer`` is called with 0 or an errno, perhaps later and in another thread."""
         fh, _, _, _, kind, pid, flags, _ = p.LK_IN.unpack_from(body)
+        self._replay()
         try:
             with self._guest.lock:
                 if flags & p.LK_FLOCK:
@@ -198,7 +205,9 @@ class LockTable:
         """FLUSH: the owner closed a descriptor of the file, which drops all its fcntl locks there."""
         if not self._records.owners and not self._flocks.holders:
             return
-        owner = self._handles.owner(fh, owner)
+        self._close_or_defer(partial(self._flush, node, fh, self._handles.owner(fh, owner)))
+
+    def _flush(self, node: int, fh: int, owner: int) -> None:
         if (node, owner) in self._records.owners:
             self._keep_if_dying()
         with self._guest.lock:
@@ -212,6 +221,9 @@ class LockTable:
         """RELEASE: the last descriptor of an open file is closed."""
         if not self._records.owners and not self._flocks.holders and not self._closing:
             return
+        self._close_or_defer(partial(self._release, fh))
+
+    def _release(self, fh: int) -> None:
         with self._guest.lock:
             frees = fh in self._flocks.holders or any(fh in (o.fh, o.by) for o in self._records.owners.values())
         if frees:
@@ -220,6 +232,23 @@ class LockTable:
             self._records.release(fh)
             self._flocks.release(fh)
             self._closing.discard(fh)
+
+    def _close_or_defer(self, close: Callable[[], None]) -> None:
+        with self._guest.lock:
+            if self.leaving:
+                return self._deferred.append(close)
+        close()
+
+    def stay(self) -> None:
+        """Undo :attr:`leaving`, because the move is aborted.  The deferred closes follow in a thread, as they may ask the keeper."""
+        self.leaving = False
+        if self._deferred:
+            threads.start("closes", self._replay)
+
+    def _replay(self) -> None:
+        with self._replaying:
+            while self._deferred:
+                self._deferred.popleft()()
 
     def _keep_if_dying(self) -> None:
         """Keep all locks for the guest's restart if its cell is being killed.  During a move they are kept anyway."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
+
+import pytest
 
 from mig.kernel import cgroup
 from tests.support.kernel.homefs_host import Home, Host, home, host, stop
@@ -144,6 +147,31 @@ def test_locks_are_handed_from_one_mount_to_another_and_back(home: Home, host: H
         s.end()
     eventually(lambda: home.run(TRY_FLOCK), "free")
     assert home.run(TRY_POSIX) == "free free free free free free"
+
+
+@pytest.mark.parametrize("outcome", ["arrived", "given up"])
+def test_closes_at_the_source_unlock_only_if_the_move_is_aborted(home: Home, host: Host, outcome: str) -> None:
+    """A source kills its original without waiting for home to learn of the arrival."""
+    home.run('open("file", "wb").write(b"x" * 1000)')
+    originals = [host.start(code) for code in (HOLD_FLOCK, HOLD_POSIX)]
+    assert [o.line() for o in originals] == ["held", "held"]
+    other = home.host()
+    home.ask("hand over")
+    copies = [other.start(code) for code in (HOLD_FLOCK, AS_RESTORED)]
+    assert [c.line() for c in copies] == ["held", "held"]
+    for original in originals:
+        original.end()
+    time.sleep(0.2)  # an exit does not wait for its RELEASE
+    if outcome == "arrived":
+        home.ask(outcome)
+    seen = home.run(TRY_FLOCK), home.run(TRY_POSIX)
+    for copy in copies:
+        copy.end()
+    assert seen == ("taken", "free taken free taken taken free")
+    if outcome == "given up":
+        home.ask(outcome)
+    eventually(lambda: home.run(TRY_FLOCK), "free")
+    eventually(lambda: home.run(TRY_POSIX), "free free free free free free")
 
 
 def test_a_guest_that_restarts_in_the_middle_of_a_move_keeps_its_locks(home: Home, host: Host) -> None:
