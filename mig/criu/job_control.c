@@ -147,7 +147,12 @@ pid_t waitpid(pid_t wanted, int *result, int options)
 	return wait4(wanted, result, options, NULL);
 }
 
+/* Drop a stop signal for a dumped process. CRIU's probes of the kernel stop children of their own. */
 int kill(pid_t pid, int sig)
 {
-	return is_dump && (sig == SIGSTOP || sig == SIGTSTP) ? 0 : syscall(SYS_kill, (long)pid, (long)sig);
+	volatile struct tracee *t = find(pid);
+
+	if (is_dump && t && t->phase != UNSEEN && (sig == SIGSTOP || sig == SIGTSTP))
+		return 0;
+	return syscall(SYS_kill, (long)pid, (long)sig);
 }
