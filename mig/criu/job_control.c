@@ -33,17 +33,18 @@ static volatile struct tracee {
 	unsigned char phase : 3, is_interrupted : 1, traces_calls : 1;
 } tracees[PID_LIMIT];
 static long (*libc_ptrace)(int, ...);
-static int is_dump;
+static int is_dump, is_restore; /* by a dump helper, by a cell; any other use of CRIU is left alone */
 
 __attribute__((constructor)) static void prepare(void)
 {
 	libc_ptrace = dlsym(RTLD_NEXT, "ptrace");
 	is_dump = getenv("MIG_FAKE") != NULL;
+	is_restore = getenv("MIG_LEADERS") != NULL;
 }
 
 static volatile struct tracee *find(pid_t tid)
 {
-	return tid > 0 && tid < PID_LIMIT ? &tracees[tid] : NULL;
+	return (is_dump || is_restore) && tid > 0 && tid < PID_LIMIT ? &tracees[tid] : NULL;
 }
 
 /* Read pending signals other than SIGSTOP, which would stop the restore. CRIU adds the result to the offset in args. */
