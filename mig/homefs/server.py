@@ -128,7 +128,7 @@ class HomeServer:
         """Names of fenced mounts, which may not reconnect."""
         self.changes = DirectoryWatcher(self.mounts)
         self.unwritten = WritebackErrors(listener.unwritten)
-        programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), partial(listener.warn, unreliable=True))
+        programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), listener.warn)
         self.sharing = SharingTracker(
             self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
             partial(check_stale_mapping, ask_caller, warn := partial(listener.warn, unreliable=False)), warn,

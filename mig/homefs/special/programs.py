@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from mig import timeouts
 from mig.homefs.coherence.file_state import FileState
+from mig.homefs.locks.handover import Warn
 from mig.homefs.node import version
 
 _ANSWER_S = 1.0
@@ -25,7 +26,7 @@ class RunningPrograms:
     ``ask`` queries the keeper whether the guest executes an inode. ``report`` gets a message when the guest's result is in doubt.
     """
 
-    def __init__(self, ask: Callable[[int, Callable[[bool], None]], None], report: Callable[[str], None]) -> None:
+    def __init__(self, ask: Callable[[int, Callable[[bool], None]], None], report: Warn) -> None:
         self._ask, self._report = ask, report
 
     def is_running(self, use: FileState, then: Callable[[bool], None]) -> None:
@@ -43,16 +44,18 @@ class RunningPrograms:
         if (known := use.program) is None or use.writers or (use.knowable and not use.who and not use.was_shared):
             return
         (mtime, ctime, size), st = known, os.fstat(fd)
-        may_have_reset_mtime = use.who and st.st_nlink and st.st_ctime_ns != ctime  # replacing the file changes its ctime too
-        if (mtime, size) == (st.st_mtime_ns, st.st_size) and not may_have_reset_mtime:
+        differs = (mtime, size) != (st.st_mtime_ns, st.st_size)
+        if not differs and (st.st_ctime_ns == ctime or not st.st_nlink):  # replacing the file changes its ctime too
             return
+        is_certain = differs or bool(use.who)  # without a known writer, a restored mtime looks like chmod or link
         path, is_answered = os.readlink(f"/proc/self/fd/{fd}"), threading.Event()
 
         def answered(is_running: bool) -> None:
-            is_first, use.program = use.program is not None, None
+            is_first, use.program = use.program is not None, None if is_certain else version(st)
             if is_running and is_first:
-                what = f"its program {path} was overwritten while it ran, so it may have executed parts of two versions"
-                self._report(f"{what}; run it again, and replace running programs with mv or install")
+                verb = "was" if is_certain else "may have been"
+                what = f"its program {path} {verb} overwritten while it ran, so it may have executed parts of two versions"
+                self._report(f"{what}; run it again, and replace running programs with mv or install", unreliable=is_certain)
             is_answered.set()
 
         self.is_running(use, answered)

@@ -335,10 +335,12 @@ def test_a_mapping_through_a_cached_open_shows_a_write_at_once(relay_build: str,
             assert guest.ask("m[:].decode()") == "new"
 
 
-def test_a_program_that_is_overwritten_as_it_starts_is_reported(relay_build: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("keeps_mtime", [False, True])
+def test_a_program_that_is_overwritten_as_it_starts_is_reported(relay_build: str, tmp_path: Path, keeps_mtime: bool) -> None:
     executes = """
 from mig.homefs.special.programs import RunningPrograms
-RunningPrograms.__init__ = lambda self, ask, report: vars(self).update(_ask=lambda ino, then: then(True), _report=logging.error)
+init = RunningPrograms.__init__
+RunningPrograms.__init__ = lambda self, *_: init(self, lambda ino, then: then(True), lambda text, **_: logging.error(text))
 import logging
 """
     with _guest(tmp_path, _LATE_PIN + executes) as guest:
@@ -347,10 +349,13 @@ import logging
         guest.cache("d/it.so", p.OPEN)
         until(lambda: not _open_at_home(guest, "it.so"))
         guest.do("m = mmap.mmap(os.open('d/it.so', os.O_RDONLY), 3, mmap.MAP_PRIVATE, mmap.PROT_READ); m[0]")
+        old = it.stat()
         with it.open("r+b") as f:
             f.write(b"new")
+        if keeps_mtime:
+            os.utime(it, ns=(old.st_atime_ns, old.st_mtime_ns))
         guest.ask("m[0]")
-        assert "it.so was overwritten while it ran" in guest.home.log.read_text()
+        assert ("" if keeps_mtime else "it.so was ") + "overwritten while it ran" in guest.home.log.read_text()
 
 
 @pytest.mark.parametrize("was_file", [True, False])
