@@ -8,25 +8,27 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Protocol
 
 from mig.homefs import protocol as p
 from mig.homefs.coherence import late_replies
 from mig.homefs.coherence.cached_metadata import StaleEntryError
+from mig.homefs.coherence.dir_watch import NameChange
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
 from mig.homefs.operations import Operations
-from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, ErrorWithBody, Request
+from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, MAKES_NAME, UNLOCKED, Deferred, ErrorWithBody, Request
 from mig.kernel import libc
 from mig.kernel.filelocks import F_UNLCK
 
 log = logging.getLogger(__name__)
 
 _CLOSES = (p.FLUSH, p.RELEASE, p.RELEASEDIR)
+_MAY_WAIT = (p.RELEASE, p.FORGET)
 _BATCH = 16
 
 
@@ -50,6 +52,7 @@ class ReplyOrder(Protocol):
     renames: RenamedDirectories
 
     def process_changes(self) -> None: ...
+    def postpone_changes(self, own: Collection[NameChange] = ()) -> bool: ...
     def is_coherent(self) -> bool: ...
     def has_stale_entries(self) -> bool: ...
     def may_tell_of_rename(self, node: int) -> bool: ...
@@ -70,6 +73,7 @@ class Channel:
         self._sending = threading.Lock()
         self._batch: list[bytes] = []  # replies to prefetches, which our thread sends together
         self._thread = 0
+        self._has_postponed = False  # change events, which are processed while the host handles our replies
 
     def run(self) -> None:
         """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message."""
@@ -80,21 +84,24 @@ class Channel:
         while n := self._sock.recv_into(buffer[have:] if have else buffer):
             have += n
             pos = 0
-            closed: list[memoryview] = []
+            later: list[memoryview] = []
             while have - pos >= p.IN_HEADER.size:
                 length, op = p.LENGTH_AND_OPCODE.unpack_from(buffer, pos)
                 if not p.IN_HEADER.size <= length <= p.MAX_MESSAGE:
                     raise OSError(errno.EPROTO, f"a message of {length} bytes")
                 if have - pos < length:
                     break
-                if op == p.RELEASE and not p.IN_HEADER.unpack_from(buffer, pos)[-1] & p.IS_ANSWERED:
-                    closed.append(buffer[pos : pos + length])
+                if op in _MAY_WAIT and _may_wait(buffer[pos:have], length, op):
+                    later.append(buffer[pos : pos + length])
                 else:
                     self._dispatch(buffer[pos : pos + length], request, credentials)
                 pos += length
-            for message in closed:  # RELEASE comes last, because no process waits for its reply
+            for message in later:
                 self._dispatch(message, request, credentials)
             self._send_batch()
+            if self._has_postponed:
+                self._has_postponed = False
+                self._home.process_changes()
             if pos == have:
                 have = 0
             elif pos:
@@ -107,7 +114,7 @@ class Channel:
         if self._home.fenced:
             raise EOFError("the guest runs elsewhere now")
         _, op, r.unique, r.node, uid, gid, r.pid, _, r.cache = p.IN_HEADER.unpack_from(m)
-        r.uid = uid
+        r.uid, r.changes = uid, ()
         r.body = m[p.IN_HEADER.size :]
         if len(self._batch) >= (_BATCH if r.cache & p.IS_PREFETCH else 1):
             self._send_batch()
@@ -119,7 +126,7 @@ class Channel:
             if do is None:
                 self._special(op, r, credentials)
                 return
-            if op in IN_ORDER:
+            if op in IN_ORDER and not (op in MAKES_NAME and uid and self._postpone()):
                 self._home.process_changes()  # the host may have used a directory entry that home has just changed
             began = time.monotonic()
             if op in AS_GUEST:
@@ -149,6 +156,8 @@ class Channel:
             if isinstance(reply, Deferred):
                 answer = partial(self._answer_late, op, r.unique, began, reply.reply)
                 reply.begin(partial(self._after_read, uid, r.node, answer) if op == p.READ else answer)
+            elif r.changes and uid and self._postpone(r.changes):
+                self._answer(r, reply)
             elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_coherent():
                 if op == p.LOOKUP and self._home.has_stale_entries():  # this reply cannot wait for them, but the GETATTR of a stat(2) can
                     reply = p.with_expired_attributes(reply)
@@ -158,6 +167,10 @@ class Channel:
                 self._after_renames(uid, r.node, partial(self._answer_late, op, r.unique, began, data))
             else:
                 self._answer(r, reply)
+
+    def _postpone(self, own: Collection[NameChange] = ()) -> bool:
+        self._has_postponed = True
+        return self._home.postpone_changes(own)
 
     def _in_order(self, op: int, uid: int, node: int, answer: Callable[[], None]) -> None:
         """Call ``answer`` when the host has caught up with home. The keeper's lookups after a rename take locks."""
@@ -312,3 +325,14 @@ class Channel:
         p.OUT_HEADER.pack_into(r.buffer, 0, n, 0, r.unique)
         with self._sending:
             self._sock.sendall(r.buffer[:n])
+
+
+def _may_wait(messages: memoryview, length: int, op: int) -> bool:
+    """Return whether the first of ``messages``, a RELEASE or FORGET of that ``length``, may be executed after those that came with it.
+
+    No process waits for either.  But a FORGET may free a deleted file's space, which only another UNLINK is sure not to need.
+    """
+    if op == p.RELEASE:
+        return not p.IN_HEADER.unpack_from(messages)[-1] & p.IS_ANSWERED
+    rest = messages[length:]
+    return len(rest) >= p.IN_HEADER.size and p.LENGTH_AND_OPCODE.unpack_from(rest) == (len(rest), p.UNLINK)

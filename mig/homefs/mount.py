@@ -20,7 +20,7 @@ from mig.homefs.callers import USES_LOCKS, AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
-from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.dir_watch import DirectoryWatcher, NameChange
 from mig.homefs.coherence.file_readahead import FileReadaheadLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
@@ -280,6 +280,14 @@ class Mount:
     def is_coherent(self) -> bool:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
         return self._changes.is_caught_up() and not self.invalidator.waiting and not self.renames.are_pending
+
+    def postpone_changes(self, own: Collection[NameChange] = ()) -> bool:
+        """Return whether no name has changed but ``own``, and the host has applied all invalidations.  :meth:`process_changes` must
+        follow soon (:meth:`DirectoryWatcher.postpone`).
+        """
+        if not self._changes.postpone(own) or self.invalidator.waiting or self.renames.are_pending:
+            return False
+        return self.nodes.negatives.stale_until < time.monotonic()
 
     def has_stale_entries(self) -> bool:
         """Return whether the host has yet to invalidate or move an entry that home has changed."""

@@ -12,7 +12,7 @@ from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
-from mig.kernel import syscalls
+from mig.kernel import inotify, syscalls
 
 RENAME_NOREPLACE, RENAME_EXCHANGE = 1 << 0, 1 << 1
 
@@ -42,7 +42,8 @@ class NameOperations:
 
     def symlink(self, r: Request) -> bytes:
         name = component(r.body)
-        os.symlink(p.name_at(r.body, len(name) + 1), name, dir_fd=self.nodes.directory(r.node).fd)
+        os.symlink(p.name_at(r.body, len(name) + 1), name, dir_fd=(directory := self.nodes.directory(r.node)).fd)
+        r.changes = ((directory.key, inotify.IN_CREATE, name),)
         return self._made(r, name)
 
     def mknod(self, r: Request) -> bytes:
@@ -63,7 +64,8 @@ class NameOperations:
         mode, umask = p.MKDIR_IN.unpack_from(r.body)
         name = component(r.body, p.MKDIR_IN.size)
         os.umask(umask)
-        os.mkdir(name, mode, dir_fd=self.nodes.directory(r.node).fd)
+        os.mkdir(name, mode, dir_fd=(directory := self.nodes.directory(r.node)).fd)
+        r.changes = ((directory.key, inotify.IN_CREATE | inotify.IN_ISDIR, name),)
         return self._made(r, name)
 
     def _made(self, r: Request, name: bytes) -> bytes:
@@ -72,8 +74,11 @@ class NameOperations:
 
     def unlink(self, r: Request) -> bytes:
         name = component(r.body)
+        is_known = self.nodes.cached_child(r.node, name)  # or the host needs an invalidation for the file that loses a link
         with self.nodes.renaming((r.node, name)):
-            os.unlink(name, dir_fd=self.nodes.own(r.node).fd)
+            os.unlink(name, dir_fd=(directory := self.nodes.own(r.node)).fd)
+        if is_known:
+            r.changes = ((directory.key, inotify.IN_DELETE, name),)
         return b""
 
     def rmdir(self, r: Request) -> bytes:

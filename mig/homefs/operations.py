@@ -29,7 +29,7 @@ from mig.homefs.special.busy_programs import after_writers
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
-from mig.kernel import openers, syscalls
+from mig.kernel import inotify, openers, syscalls
 
 __all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operations", "Request"]
 
@@ -206,11 +206,17 @@ class Operations(NameOperations):
     def create(self, r: Request) -> bytes:
         flags, mode, umask, _ = p.CREATE_IN.unpack_from(r.body)
         name = component(r.body, p.CREATE_IN.size)
-        directory = self.nodes.directory(r.node).fd
+        directory = self.nodes.directory(r.node)
         os.umask(umask)
         # NONBLOCK: something that waits (a FIFO) may have taken the name at home just now
         wanted = flags & ~_NOT_AT_HOME | flags & os.O_EXCL | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-        fd = os.open(name, wanted, mode & 0o7777, dir_fd=directory)
+        try:
+            fd = os.open(name, wanted | os.O_EXCL, mode & 0o7777, dir_fd=directory.fd)
+            r.changes = ((directory.key, inotify.IN_CREATE, name),)
+        except FileExistsError:
+            if flags & os.O_EXCL:
+                raise
+            fd = os.open(name, wanted, mode & 0o7777, dir_fd=directory.fd)
         self.nodes.changed(r.node)
         try:
             entry = self.nodes.adopt(os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC), r.node, name)
@@ -221,6 +227,8 @@ class Operations(NameOperations):
         node = self.nodes.get(r.node)
         if node.regular:
             self._sharing.created(node.key, fd, wanted)
+        if r.changes:  # its fresh timestamps are the guest's own, so the event of its close needs no invalidation
+            node.changed = time.monotonic()
         size = p.ATTR.unpack_from(entry, p.ENTRY_OUT.size)[1]
         return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0, size=size)
 

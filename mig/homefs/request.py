@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from mig.homefs import protocol as p
+from mig.homefs.coherence.dir_watch import NameChange
 
 InOrder = Callable[[Callable[[], None]], None]
 """A function that runs a callback once the host has processed the invalidations for all earlier changes at home."""
@@ -50,6 +51,7 @@ class Request:
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
     buffer: memoryview = field(default_factory=lambda: p.lazy_buffer(p.OUT_HEADER.size + p.MAX_WRITE))
     through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.special.file_offsets
+    changes: tuple[NameChange, ...] = ()  # the names that its handler has made or removed, if the reply tells of nothing else
 
     @property
     def data(self) -> memoryview:
@@ -72,6 +74,8 @@ changes the mode without the knowledge of the host's kernel, so the reply that s
 The host's kernel locks no page during these requests.  It does for READ, WRITE, SETATTR and others, where waiting for an invalidation
 would deadlock.
 """
+MAKES_NAME = frozenset((p.CREATE, p.MKDIR, p.SYMLINK))
+"""Opcodes that make a new file, and so do not depend on earlier changes to other files."""
 UNLOCKED = frozenset((p.OPEN, p.OPENDIR, p.GETATTR, p.READLINK, p.ACCESS, p.GETXATTR, p.LISTXATTR))
 """Opcodes during which the host's kernel holds no inode lock, so that their reply can also wait for entry invalidations."""
 AS_ROOT = frozenset((p.GETLK, p.READDIR))

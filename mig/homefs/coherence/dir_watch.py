@@ -2,6 +2,9 @@
 
 Invalidations are sent at once, and *no reply goes out before the invalidations for earlier changes have arrived*.  A guest that gets a
 lock, finds a flag file or opens a file therefore sees everything that home had done by then.
+
+A request that has made or removed a name tells the guest only of that name, and of its directory's permissions.  Home's changes to either
+cause events too.  So if there are none but the request's own, its reply need not wait for any (:meth:`DirectoryWatcher.postpone`).
 """
 
 from __future__ import annotations
@@ -25,6 +28,11 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 _ADDED = inotify.IN_CREATE | inotify.IN_MOVED_TO
 _UNIQUE = inotify.NAMES | inotify.IN_MOVE_SELF | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
 """The events that say more than that something has changed."""
+_OF_FILES = inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
+_MAX_POSTPONED = 64
+
+NameChange = tuple[Key, int, bytes]
+"""The directory, the mask and the name of the event that a request causes."""
 
 
 class WatchedMount(Protocol):
@@ -50,6 +58,7 @@ class DirectoryWatcher:
         self.dirty = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """An eventfd that is readable from before events are read until :meth:`mark_clean`."""
         self._is_dirty = False
+        self._postponed: list[inotify.Event] = []  # read, but not processed
         self.checked_at = 0.0
         """When a request last checked for events (monotonic)."""
         self.was_irrelevant = False
@@ -114,7 +123,30 @@ class DirectoryWatcher:
     def is_caught_up(self) -> bool:
         """Return whether no event is pending or being processed."""
         self.checked_at = time.monotonic()
-        return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
+        return self._watcher is None or not (self._watcher.pending() or self._lock.locked() or self._postponed)
+
+    def postpone(self, own: Collection[NameChange] = ()) -> bool:
+        """Read the pending events, and return whether they are exactly ``own``, apart from changes to files that keep their names.
+
+        The caller must call :meth:`catch_up` soon, because :attr:`fd` no longer shows them.
+        """
+        self.checked_at = time.monotonic()
+        with self._lock:
+            if self._watcher is None or self._mount_table_changed():
+                return False
+            if reads := self._watcher.pending():
+                self._set_dirty()
+                self._postponed += self._watcher.read()
+            if reads > 1 or len(self._postponed) > _MAX_POSTPONED:
+                return False
+            found = []
+            for watch, mask, name in self._postponed:
+                directory = self._watches.get(watch)
+                if mask & ~_OF_FILES or (directory is not None and not name):
+                    if directory not in self._reliable:
+                        return False
+                    found.append((directory, mask, name))
+            return found == list(own)
 
     def catch_up(self) -> None:
         """Process the events that are pending now and send their invalidations, without waiting for acknowledgement.
@@ -124,24 +156,38 @@ class DirectoryWatcher:
         if self._watcher is None:
             return
         with self._lock:  # also waits for a thread that has read events and not sent their invalidations yet
-            if self._mounted.poll(0):  # inotify reports nothing for a mount point
-                for mount in self._mounts():
-                    mount.send_invalidations(mount.all_stale())
+            self._mount_table_changed()
             if self._process_pending(self._watcher):
                 self._process_pending(self._watcher)  # the ends of the watches that those events have removed
 
     def _process_pending(self, watcher: inotify.Watcher) -> bool:
         """Return whether there were events.  Needs the lock."""
+        postponed, self._postponed = self._postponed, []
+        if postponed:
+            self._process(postponed)
         for _ in range(reads := watcher.pending()):
-            if not self._is_dirty:
-                self._is_dirty = True
-                os.eventfd_write(self.dirty, 1)
-            mounts = list(self._mounts())
-            for mount, stale in zip(mounts, self._invalidations(mounts, watcher.read()), strict=True):
-                if stale:
-                    mount.send_invalidations(dict.fromkeys(stale))
-            self.batches += 1
+            self._set_dirty()
+            self._process(watcher.read())
         return reads > 0
+
+    def _process(self, events: list[inotify.Event]) -> None:
+        mounts = list(self._mounts())
+        for mount, stale in zip(mounts, self._invalidations(mounts, events), strict=True):
+            if stale:
+                mount.send_invalidations(dict.fromkeys(stale))
+        self.batches += 1
+
+    def _mount_table_changed(self) -> bool:
+        """Invalidate everything after a mount or unmount, for which inotify reports nothing, and return whether there was one."""
+        if is_changed := bool(self._mounted.poll(0)):
+            for mount in self._mounts():
+                mount.send_invalidations(mount.all_stale())
+        return is_changed
+
+    def _set_dirty(self) -> None:
+        if not self._is_dirty:
+            self._is_dirty = True
+            os.eventfd_write(self.dirty, 1)
 
     def _invalidations(self, mounts: list[WatchedMount], events: list[inotify.Event]) -> list[list[bytes]]:
         """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
@@ -176,7 +222,7 @@ class DirectoryWatcher:
     def mark_clean(self, batches: int) -> None:
         """Record that hosts have applied the invalidations of the first ``batches`` batches, and reset ``dirty`` if those are all."""
         with self._lock:
-            if self._is_dirty and batches == self.batches and self._watcher is not None:
+            if self._is_dirty and batches == self.batches and not self._postponed and self._watcher is not None:
                 self._is_dirty = False
                 os.eventfd_read(self.dirty)
 
