@@ -30,6 +30,7 @@ from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
 from mig.homefs.coherence.negative_entries import NegativeLeases
 from mig.homefs.coherence.prefetch import PrefetchLayer
 from mig.homefs.coherence.renames import RenamedDirectories
+from mig.homefs.coherence.reopens import ReopenLayer
 from mig.homefs.coherence.truncation import TruncationLayer
 from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
@@ -158,6 +159,7 @@ class Mount:
         self._write_behind = WriteBehindLayer(
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
+        self._reopens = ReopenLayer(self.operations, server.sharing, server.changes, lambda: not server.host_cache.is_logged)
         self._prefetch = PrefetchLayer(self.operations, self._host_cache, partial(self._may_prefetch, server))
         self._readahead = FileReadaheadLayer(
             self.operations, server.sharing, server.changes, self.send_invalidations,
@@ -224,7 +226,7 @@ class Mount:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
-        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self.operations.table))
+        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self.operations.table)))
 
     def _may_prefetch(self, server: SharedState) -> bool:
         """Return whether requests may come ahead of the guest."""

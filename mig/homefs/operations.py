@@ -319,7 +319,8 @@ class Operations(NameOperations):
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         f = self.handles.file(fh)
         self.nodes.mark_cached(r.node)
-        if not flags & p.LOCKOWNER and self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
+        may_be_fault = not flags & p.LOCKOWNER and not r.cache & p.IS_PREFETCH
+        if may_be_fault and self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
             return self._read_shared_page(f, min(size, p.MAX_WRITE), offset)
         done = f.read_into(r.data[:size], offset)
         self._sharing.check_program(f.key, f.fd)  # afterwards, because a write changes the mtime before the data

@@ -4,6 +4,6 @@ The owner (an agent, keeper or helper) drives it through :mod:`mig.trust.links`.
 loop, with ``relay.h`` for the state of a connection. ``transfer.c`` moves a connection's data, ``stream.c`` wraps OpenSSL, ``resume.c``
 and ``reconnect.c`` resume connections over a new TCP connection, ``offload.c`` and ``pipe_thread.c`` copy the data of a busy pipe,
 ``tunnel.c`` carries a guest's IP packets, ``busy_poll.c`` lowers their latency, ``fuse.c`` and ``cache.c`` answer some FUSE requests
-without asking home, ``behind.c`` and ``record_locks.c`` answer others before home has executed them, and ``confine.c`` drops
+without asking home, ``behind.c`` and its parts (``behind.h``) answer others before home has executed them, and ``confine.c`` drops
 privileges.
 """

@@ -1,8 +1,8 @@
 /* behind: write-behind in the host's relay, and the output barrier that hides it (mig/homefs/coherence/write_behind.py).
  *
  * Home may delegate a file handle, or the record locks of one file (record_locks.c). The relay then answers writes, closes and lock
- * requests at once, and queues them for home, which executes them without a reply. So it does with the times and mode of a new file
- * (new_files.c). They are "promised" until home confirms them, by its reply to a SYNC or to a later request. Three rules keep that
+ * requests at once, and queues them (queue.c) for home, which executes them without a reply. So it does with the times and mode of a new
+ * file (new_files.c). They are "promised" until home confirms them, by its reply to a SYNC or to a later request. Three rules keep that
  * invisible:
  *
  * - While anything is unconfirmed, all requests of the mount use one connection, so home executes them in order.
@@ -23,16 +23,12 @@
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { SYNC = 4097, RETURN_LOCKS = 4098 };
+enum { RETURN_LOCKS = 4098 };
 enum { WANTS_DELEGATION = 4, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024, WANTS_FILES = 2048 }; /* see fuse_add_flag */
-enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
-#define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
-enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192 };
-enum { LINGER_MS = 2, STREAM_MS = 10 }; /* how long a request is queued; a run of consecutive writes, if it is alone */
-enum { LAZY_MS = 50, LAZY_BYTES = 256 }; /* likewise a few for which nothing waits; more would delay the request that takes them along */
-enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
+enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10 };
+enum { SHARED_MS = 50 }; /* for so long after another request, the next one waits behind at most one chunk */
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
 /* A request that awaits its reply. */
@@ -62,18 +58,7 @@ static struct delegation handles[HANDLES];
 static uint32_t epoch;         /* incrementing it revokes all delegations */
 static int has_locks;          /* the mount has had a lock request, so closing a file may release a lock */
 static char was_locked[NODES]; /* likewise for each node */
-
-static uint64_t promised, synced, confirmed; /* running totals, in bytes of disk space; other requests count as their length */
-static uint64_t written;                     /* the value of promised after the last write */
-static struct conn *sender;                  /* the connection of the queue and of all unconfirmed requests; NULL: there are none */
-static struct buffer queue;
-static unsigned char *last_write;            /* the last message in the queue, if another write may be appended to it */
-static struct {
-	int fd;
-	uint64_t count;
-} waiter = {-1, 0};                          /* see behind_notify */
-static int is_due;
-static long queued_at, due_at;               /* queued_at is 0 while the queue is lazy */
+static long other_request_at;  /* when home was last asked for anything but a READ */
 
 int behind_has(const struct conn *c)
 {
@@ -94,112 +79,31 @@ static int is_busy(const struct conn *c)
 	return 0;
 }
 
-/* -- the queue ---------------------------------------------------------------------------------------------------------------- */
-
-/* Queue a request that can wait for the next one, which spares both relays and the file server a wake-up. */
-static unsigned char *append_lazily(struct conn *c, const void *data, size_t n)
+int behind_send_read(struct conn *c, const void *request, size_t n)
 {
-	if (n > queue.size - queue.to)
-		abort(); /* the device is not read while half a window is queued */
-	if (!queue.to)
-		queued_at = 0, due_at = now_ms() + LAZY_MS;
-	sender = c, last_write = NULL, queue.to += n;
-	if (!queued_at && queue.to >= LAZY_BYTES)
-		queued_at = now_ms(), due_at = queued_at + 1;
-	return memcpy(queue.data + queue.to - n, data, n);
-}
-
-static unsigned char *append(struct conn *c, const void *data, size_t n)
-{
-	unsigned char *at = append_lazily(c, data, n);
-	if (!queued_at)
-		queued_at = now_ms();
-	due_at = queued_at + LINGER_MS;
-	return at;
-}
-
-void behind_queue(struct conn *c, const void *request, size_t n)
-{
-	append(c, request, n);
-}
-
-static void append_header(struct conn *c, uint32_t opcode, uint64_t unique)
-{
-	append(c, &(struct fuse_in_header){.len = sizeof(struct fuse_in_header), .opcode = opcode, .unique = unique}, sizeof(struct fuse_in_header));
-}
-
-/* Send the queue now, and have home confirm all promises. */
-static void flush(void)
-{
-	if (promised > synced)
-		append_header(sender, SYNC, SYNC_NUMBER | (synced = promised));
-	if (queue.to)
-		is_due = sender->again = 1;
-}
-
-/* Let the mount's other connections read requests again, if nothing is queued or unconfirmed. */
-static void release_sender(void)
-{
-	if (!sender || queue.to || promised > confirmed)
-		return;
-	for (struct conn *c = all; c; c = c->next)
-		if (c != sender && behind_has(c) && c->plain_in)
-			c->again = 1;
-	sender = NULL;
-}
-
-static void wake_waiter(void)
-{
-	if (waiter.fd >= 0)
-		close(waiter.fd);
-	waiter.fd = -1;
-}
-
-static void confirm(uint64_t count)
-{
-	if (count <= confirmed || count > promised)
-		return;
-	confirmed = count;
-	if (synced < count)
-		synced = count;
-	for (struct conn *c = all; c; c = c->next)
-		if (c->ticket && c->ticket <= confirmed)
-			c->ticket = 0, c->again = 1;
-	if (waiter.count <= confirmed)
-		wake_waiter();
-	release_sender();
+	if (now_ms() - other_request_at < SHARED_MS && sequential_reads_are_in_flight())
+		return 0;
+	for (struct request *r = requests; r; r = r->next)
+		if (r->conn == c && r->opcode != FUSE_READ && r->opcode != FUSE_SETLKW)
+			return 0;
+	queue_append(c, request, n);
+	queue_flush();
+	return 1;
 }
 
 /* -- requests that are answered here ------------------------------------------------------------------------------------------ */
 
-/* Answer a request that has no result, and queue it. cost: what it adds to the promises; 0 if nothing needs to wait for it. */
-static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned char *message, size_t cost)
+/* Answer a request that has no result, if it may be promised at that cost. The caller must then queue it. */
+static int acknowledge(struct conn *c, const struct fuse_in_header *in, size_t cost)
 {
-	if (is_busy(NULL) || promised - confirmed + cost > WINDOW || !fuse_reply(c->plain, in->unique, 0, NULL, 0))
-		return 0;
-	fuse_add_flag((cost ? append : append_lazily)(c, message, in->len), IS_ANSWERED);
-	promised += cost;
-	return 1;
+	return !is_busy(NULL) && queue_may_promise(cost) && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 }
 
-/* Add the data of a write to the queue's last write, if it continues that. */
-static int coalesce(struct conn *c, const struct fuse_write_in *w, const unsigned char *data)
+static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned char *message, size_t cost)
 {
-	struct {
-		struct fuse_in_header in;
-		struct fuse_write_in w;
-	} last;
-	unsigned char *at = last_write;
-	if (!at)
+	if (!acknowledge(c, in, cost))
 		return 0;
-	memcpy(&last, at, sizeof last);
-	if (last.w.fh != w->fh || last.w.offset + last.w.size != w->offset || last.w.flags != w->flags)
-		return 0;
-	append(c, data, w->size);
-	last.in.len += w->size, last.w.size += w->size;
-	last_write = memcpy(at, &last, sizeof last);
-	if (at == queue.data)
-		due_at = queued_at + STREAM_MS;
+	queue_promise(c, message, cost);
 	return 1;
 }
 
@@ -208,16 +112,11 @@ static int defer_write(struct conn *c, const struct fuse_in_header *in, const st
 	size_t headers = sizeof *in + sizeof *w;
 	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || w->size > MAX_WRITE || w->offset > MAX_OFFSET)
 		return 0;
-	if (in->len != headers + w->size || is_busy(NULL) || promised - confirmed + w->size + PARTIAL_BLOCKS > WINDOW)
+	if (in->len != headers + w->size || is_busy(NULL) || !queue_may_promise(w->size + PARTIAL_BLOCKS))
 		return 0;
 	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
 		return 0;
-	if (!coalesce(c, w, message + headers)) {
-		last_write = append(c, message, in->len);
-		fuse_add_flag(last_write, IS_ANSWERED);
-		promised += PARTIAL_BLOCKS;
-	}
-	written = promised += w->size;
+	queue_promise_write(c, message, w);
 	new_file_written(in->nodeid, w->offset + w->size);
 	own_writes_written(in->nodeid, w);
 	return 1;
@@ -243,11 +142,32 @@ static int defer_attributes(struct conn *c, const struct fuse_in_header *in, con
 	const struct delegation *d = handle ? find(in->nodeid, handle) : NULL;
 	if (!d || d->uid != in->uid || d->gid != in->gid)
 		return 0;
-	if (is_busy(NULL) || promised - confirmed + PARTIAL_BLOCKS > WINDOW || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
+	if (is_busy(NULL) || !queue_may_promise(PARTIAL_BLOCKS) || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
-	fuse_add_flag(append(c, message, in->len), IS_ANSWERED);
-	written = promised += PARTIAL_BLOCKS; /* an ACL may need a block */
+	queue_promise_change(c, message, PARTIAL_BLOCKS); /* an ACL may need a block */
 	own_writes_forget();
+	return 1;
+}
+
+/* Answer a RELEASE and queue it, so that it can be cancelled. A file that is open for writing cannot be executed, so that is a promise. */
+static int defer_close(struct conn *c, const struct fuse_in_header *in, const struct delegation *d, const unsigned char *message)
+{
+	if (was_locked[in->nodeid % NODES])
+		return defer(c, in, message, in->len);
+	size_t cost = d->is_writable ? in->len : 0;
+	if (!acknowledge(c, in, cost))
+		return 0;
+	queue_promise_close(c, message, cost, d->handle);
+	return 1;
+}
+
+/* Answer an OPEN with the handle of the queue's last RELEASE, and cancel that (reopen.c). */
+static int cancel_close(struct conn *c, const struct fuse_in_header *in, const unsigned char *message)
+{
+	uint64_t handle = queue_last_close();
+	if (!handle || !find(in->nodeid, handle) || !reopen_answer(c->plain, in, message + sizeof *in, handle))
+		return 0;
+	queue_cancel_close();
 	return 1;
 }
 
@@ -278,21 +198,24 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 			return find(in->nodeid, b->handle) && defer(c, in, message, in->len);
 		d = &handles[b->handle % HANDLES];
 		return d->handle == b->handle && d->node == in->nodeid && d->epoch == epoch && fuse_reply(c->plain, in->unique, 0, NULL, 0);
-	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
-		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, may_unlock || d->is_writable ? in->len : 0);
+	case FUSE_RELEASE: case FUSE_RELEASEDIR:
+		return (d = find(in->nodeid, b->handle)) && defer_close(c, in, d, message);
+	case FUSE_OPEN:
+		return cancel_close(c, in, message);
 	case FUSE_SETLK: case FUSE_SETLKW:
 		return locks_cover(in->nodeid, &b->lock) && defer(c, in, message, in->len);
 	}
 	return 0;
 }
 
-/* Queue the FORGET of an unused prefetch, or the RELEASE of a cached open that home has pinned, if possible. */
+/* Queue a FORGET, or the RELEASE of a cached open that home has pinned, if possible. The kernel's FORGET may free a deleted file's space,
+ * unlike that of an unused prefetch. */
 static int postpone(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
 {
-	if (queue.to >= WINDOW / 2 || is_busy(NULL))
+	if (queue_size() >= WINDOW / 2 || is_busy(NULL))
 		return 0;
-	if (in->opcode == FUSE_FORGET && !in->unique)
-		return !!append_lazily(c, message, in->len);
+	if (in->opcode == FUSE_FORGET)
+		return !!(in->unique ? queue_append : queue_append_lazily)(c, message, in->len);
 	return in->opcode == FUSE_RELEASE && b->handle & LOCAL_HANDLE && !was_locked[in->nodeid % NODES] && defer(c, in, message, 0);
 }
 
@@ -329,7 +252,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	struct request *r = malloc(sizeof *r);
 	if (!r)
 		abort(); /* without the record, a promise could be queued behind the request */
-	*r = (struct request){requests, c, in->unique, promised, in->opcode, cache_all_invalidations(mount),
+	*r = (struct request){requests, c, in->unique, queue_promised(), in->opcode, cache_all_invalidations(mount),
 			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0},
 			      fuse_only_reads(in->opcode, b->open.flags)};
 	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
@@ -341,7 +264,10 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
 	own_writes_request(in, b, !is_busy(NULL));
+	reopen_request(in, message, !is_busy(NULL));
 	requests = r;
+	if (in->opcode != FUSE_READ)
+		other_request_at = now_ms();
 	if (in->uid && wants_delegation(r, b))
 		fuse_add_flag(message, WANTS_DELEGATION);
 }
@@ -377,14 +303,17 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		file_readahead_change(&in, b.handle);
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);
+	if (in.opcode == FUSE_RELEASE)
+		sequential_reads_close(in.nodeid, b.handle);
+	if (in.opcode == FUSE_READ && sequential_reads_answer(c, &in, &b.read, message))
+		return 0;
 	int is_answered = answer(c, &in, &b, message);
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
 	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags) && in.opcode != FUSE_COPY_FILE_RANGE) /* that was refused */
 		attributes_forget(&in, b.handle);
 	if (is_answered) {
-		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
-			flush();
+		queue_flush_if_full();
 		return 0;
 	}
 	if (is_lock)
@@ -402,14 +331,14 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		return 0;
 	file_readahead_expire(c, epoch);
 	if (!fuse_is_quick(in.opcode, b.open.flags) || has_pins) /* else its reply replaces that of a SYNC */
-		flush();
-	if (!queue.to)
+		queue_flush();
+	if (!queue_size())
 		return n;
-	append(c, message, n);
-	if (!is_forget)
-		is_due = 1;
-	else if (queue.to >= WINDOW / 2)
-		flush();
+	queue_append(c, message, n);
+	if (is_forget)
+		queue_flush_if_full();
+	else
+		queue_send();
 	return 0;
 }
 
@@ -440,9 +369,14 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	epoch += !!(out.unique & DROP_ALL);
 	out.unique &= ~(DELEGATED | HAS_ATTRIBUTES);
 	memcpy(message, &out, sizeof out);
+	if (sequential_reads_reply(&out, message + sizeof out, n - sizeof out)) {
+		cache_reply(c, message, sizeof out); /* for its marks */
+		queue_release_sender();
+		return 0;
+	}
 	uint64_t unique = out.unique & ~(CACHEABLE | DROP_ALL | LEASED);
 	if (unique & SYNC_NUMBER) {
-		confirm(unique & ~SYNC_NUMBER);
+		queue_confirm(unique & ~SYNC_NUMBER);
 		return 0;
 	}
 	struct request **at = &requests, *r;
@@ -450,7 +384,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		at = &r->next;
 	if (r) {
 		*at = r->next;
-		confirm(r->confirms);
+		queue_confirm(r->confirms);
 		n = attributes_take_lost(mount, r->opcode, unique, r->invalidations, r->wanted.epoch, message, n);
 		if (has_attributes)
 			n = attributes_take(r->wanted.node, unique, message, n);
@@ -460,6 +394,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 			n = xattrs_take(unique, message, n);
 		own_writes_reply(unique, message + sizeof out, n - sizeof out);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
+		if (r->opcode == FUSE_OPEN && is_delegated)
+			reopen_reply(out.unique, message + sizeof out, n - sizeof out);
 		if (!locks_reply(unique, is_delegated) && is_delegated)
 			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);
 		free(r);
@@ -468,11 +404,6 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 }
 
 /* -- the relay's loop --------------------------------------------------------------------------------------------------------- */
-
-int behind_excludes(const struct conn *c)
-{
-	return sender && sender != c && behind_has(c);
-}
 
 int behind_is_idle(const struct conn *c)
 {
@@ -487,9 +418,17 @@ int behind_is_changing(void)
 	return 0;
 }
 
+int behind_may_change(uint64_t node)
+{
+	for (struct request *r = requests; r; r = r->next)
+		if (!r->only_reads && r->wanted.node == node)
+			return 1;
+	return 0;
+}
+
 static int may_return_locks(const struct conn *c)
 {
-	return locks_must_return() && !is_due && !is_busy(c);
+	return locks_must_return() && !queue_is_due() && !is_busy(c);
 }
 
 int behind_timeout(const struct conn *c)
@@ -497,9 +436,9 @@ int behind_timeout(const struct conn *c)
 	if (!behind_has(c) || behind_excludes(c))
 		return -1;
 	locks_expire();
-	if (is_due || may_return_locks(c))
+	if (queue_is_due() || may_return_locks(c))
 		return 0;
-	long until = queue.to ? due_at : locks_held_until(), unused_at = file_readahead_due(epoch);
+	long until = queue_size() ? queue_due_at() : locks_held_until(), unused_at = file_readahead_due(epoch);
 	if (!until && !unused_at)
 		return -1;
 	long left = (!until || (unused_at && unused_at < until) ? unused_at : until) - now_ms();
@@ -512,42 +451,22 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 		return 0;
 	file_readahead_expire(c, epoch);
 	if (may_return_locks(c))
-		append_header(c, RETURN_LOCKS, locks_return());
-	if (!is_due)
-		flush();
-	size_t n = queue.to - queue.from < room ? queue.to - queue.from : room;
-	memcpy(to, queue.data + queue.from, n);
-	last_write = NULL;
-	if ((queue.from += n) == queue.to)
-		queue.from = queue.to = is_due = 0;
-	release_sender();
-	return n;
-}
-
-void behind_output(struct conn *c)
-{
-	if (!sender || behind_has(c))
-		return;
-	if (promised > confirmed)
-		c->ticket = promised;
-	flush();
+		queue_append_header(c, RETURN_LOCKS, locks_return());
+	return queue_take(to, room);
 }
 
 void behind_notify(int fd)
 {
-	if (!mount || (has_locks ? promised : written) <= confirmed) {
+	if (mount)
+		queue_notify(fd, has_locks);
+	else
 		close(fd);
-		return;
-	}
-	wake_waiter(); /* the owner has given up on that one */
-	waiter.fd = fd, waiter.count = promised;
-	flush();
 }
 
 void behind_start(void)
 {
-	for (struct conn *c = all; c && !queue.data; c = c->next)
-		if (c->cache && !c->dead && resize_buffer(&queue, QUEUE_SIZE))
+	for (struct conn *c = all; c; c = c->next)
+		if (c->cache && !c->dead && queue_start())
 			mount = c->cache, epoch = 1; /* no entry of handles is valid */
 }
 
@@ -555,10 +474,9 @@ void behind_stop(struct conn *c)
 {
 	if (!behind_has(c))
 		return;
+	int has_lost_writes = queue_stop();
 	for (struct conn *other = all; other; other = other->next)
-		other->dead |= written > confirmed || behind_has(other);
-	if (written <= confirmed) /* the end of the mount closes all files and releases all locks */
-		confirm(promised);
-	wake_waiter();
-	mount = NULL, sender = NULL;
+		other->dead |= has_lost_writes || behind_has(other);
+	sequential_reads_stop();
+	mount = NULL;
 }

@@ -1,4 +1,4 @@
-/* Declarations shared by behind.c and its parts, record_locks.c and file_readahead.c. */
+/* Declarations shared by behind.c and its parts. */
 #ifndef BEHIND_H
 #define BEHIND_H
 #include <linux/fuse.h>
@@ -7,6 +7,10 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { IS_ANSWERED = 8 };           /* see fuse_add_flag */
 #define HAS_ATTRIBUTES (1ULL << 59) /* in the unique number of a reply */
+#define SYNC_NUMBER (1ULL << 60)    /* in the unique number of a SYNC, followed by the count that it confirms */
+enum { WINDOW = 1 << 20 };          /* the most disk space that unconfirmed writes may need */
+
+enum { PARTIAL_BLOCKS = 8192 }; /* the disk space that a write may need beyond its size */
 
 /* A handle or a lock owner, and the state of the mount when its delegation was requested. */
 struct delegation {
@@ -17,7 +21,33 @@ struct delegation {
 
 /* behind.c */
 int behind_is_valid(const struct delegation *d); /* whether nothing has revoked it */
-void behind_queue(struct conn *c, const void *request, size_t n); /* one without a reply, for which nothing needs to wait */
+int behind_send_read(struct conn *c, const void *request, size_t n); /* a READ of the relay's own; 0: not now, because of other requests */
+int behind_may_change(uint64_t node);                                /* whether home may be executing a request that changes the node */
+
+/* queue.c; message: a whole request that the relay has answered; cost: what it adds to the promises, 0 if nothing needs to wait for it */
+int queue_start(void); /* 0: no memory, or it has been started before */
+int queue_stop(void);  /* returns whether writes were unconfirmed */
+unsigned char *queue_append(struct conn *c, const void *data, size_t n);        /* returns the copy */
+unsigned char *queue_append_lazily(struct conn *c, const void *data, size_t n); /* it can wait for the next request, which saves wake-ups */
+void queue_append_header(struct conn *c, uint32_t opcode, uint64_t unique);     /* a request without a body */
+size_t queue_size(void);
+int queue_is_due(void);
+long queue_due_at(void);        /* as now_ms, unless the queue is empty */
+void queue_send(void);          /* make it due; the reply to its last request confirms the promises */
+void queue_flush(void);         /* make it due, and have home confirm all promises */
+void queue_flush_if_full(void); /* when half a window is queued or promised */
+size_t queue_take(unsigned char *to, size_t room); /* returns the length; the last message may be incomplete */
+void queue_release_sender(void); /* let the mount's other connections read requests again, if nothing is queued or unconfirmed */
+uint64_t queue_promised(void);   /* the count for queue_confirm that covers the promises so far */
+int queue_may_promise(size_t cost);
+unsigned char *queue_promise(struct conn *c, const unsigned char *message, size_t cost);
+void queue_promise_change(struct conn *c, const unsigned char *message, size_t cost); /* it must not be lost with the mount */
+void queue_promise_write(struct conn *c, const unsigned char *message, const struct fuse_write_in *w); /* likewise */
+void queue_promise_close(struct conn *c, const unsigned char *message, size_t cost, uint64_t handle);  /* a RELEASE that may be cancelled */
+uint64_t queue_last_close(void); /* the handle of that, while it is last in the queue; else 0 */
+void queue_cancel_close(void);
+void queue_confirm(uint64_t count);
+void queue_notify(int fd, int for_all); /* close fd when the writes so far, or all promises, are confirmed */
 
 /* file_readahead.c; epoch: changes when all that was executed ahead is revoked */
 struct answer;
@@ -27,6 +57,18 @@ struct answer *file_readahead_take(const struct cache *k, const struct fuse_in_h
 void file_readahead_deliver(struct conn *c, struct answer *a, uint64_t unique); /* reply with one that was taken, and free it */
 long file_readahead_due(uint32_t epoch);                    /* when one expires, as now_ms; 0: there is none */
 void file_readahead_expire(struct conn *c, uint32_t epoch); /* queue the requests that undo the expired ones */
+
+/* reopen.c */
+void reopen_request(const struct fuse_in_header *in, unsigned char *message, int is_alone); /* it goes to home; is_alone: no other waits */
+void reopen_reply(uint64_t marked_unique, const unsigned char *body, size_t size);          /* to a delegated OPEN */
+int reopen_answer(int device, const struct fuse_in_header *in, const unsigned char *body, uint64_t closed); /* with that handle, if possible */
+
+/* sequential_reads.c */
+int sequential_reads_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r, unsigned char *message); /* 0: home must */
+int sequential_reads_reply(const struct fuse_out_header *out, const unsigned char *body, size_t size); /* to any request; 1: it was a chunk */
+int sequential_reads_are_in_flight(void);
+void sequential_reads_close(uint64_t node, uint64_t handle);
+void sequential_reads_stop(void); /* the mount has ended */
 
 /* record_locks.c */
 int locks_request(const struct delegation *wanted, const struct fuse_lk_in *lock, uint64_t unique); /* whether to ask for the delegation */

@@ -26,7 +26,7 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { PIN = 4096 };
-enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
+enum { WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
 enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */

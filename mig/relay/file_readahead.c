@@ -179,7 +179,7 @@ static void undo(struct conn *c, struct answer *a)
 		memcpy(&m.release.fh, reply_of(a) + sizeof a->out, sizeof m.release.fh);
 		fuse_add_flag((unsigned char *)&m, IS_ANSWERED);
 	}
-	behind_queue(c, &m, m.in.len);
+	queue_append(c, &m, m.in.len);
 }
 
 void file_readahead_expire(struct conn *c, uint32_t epoch)

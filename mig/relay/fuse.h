@@ -10,7 +10,8 @@ int fuse_answer_locally(int device, const unsigned char *request, size_t n);
 /* Write a reply to the device. Returns 0 if that refuses it: the request is then forwarded, and home's reply meets the same error. */
 int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size);
 
-/* Set a flag for home in the last two bytes of a request's header. */
+/* Set a flag for home in the last two bytes of a request's header. These and others are also in mig/homefs/protocol.py. */
+enum { HAS_CACHE = 1, WOULD_CACHE = 2, IS_PREFETCH = 64 };
 void fuse_add_flag(unsigned char *request, uint16_t flag);
 
 /* Return whether home executes a request without waiting for a disk or another guest. flags: the first word of its body. */

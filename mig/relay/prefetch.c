@@ -18,7 +18,7 @@
 #include <sys/stat.h>
 
 /* These are also in mig/homefs/protocol.py. */
-enum { IS_PREFETCH = 64, WOULD_PREFETCH = 128 }; /* in the last two bytes of a request's header */
+enum { WOULD_PREFETCH = 128 }; /* in the last two bytes of a request's header */
 #define PREFETCHABLE (1ULL << 57)                /* in the unique number of a reply */
 
 enum { STEPS = 1 << 13, BUCKETS = 1 << 12, MAX_BODY = 256, ASKED = 64, SLOTS = 512, KEEP_MS = 900 };

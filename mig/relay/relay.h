@@ -139,7 +139,7 @@ void barrier_input(struct conn *c); /* data or EOF was just read from the owner 
 void barrier_hold(struct conn *c);  /* hold the connection if a change at home may be pending */
 int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
 
-/* behind.c */
+/* behind.c and queue.c */
 void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */
 void behind_notify(int fd);                /* close fd when all writes and unlocks so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */

@@ -15,6 +15,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 * The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
+* So are the parts of a large file that the relay reads ahead (``mig/relay/sequential_reads.c``).
 
 A job's checkpoints need the first open of each file after each mark.  The keeper opens a directory before each dump, while the guest is
 frozen, and the reply to that empties the relay's cache.
@@ -189,8 +190,10 @@ class HostCacheLayer:
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
         """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""
         reply = inner(r)
-        caches = r.cache & p.HAS_CACHE and self._policy.names
-        if caches and not self._sharing.untouched(self._o.nodes.get(r.node).key) and (isinstance(reply, Deferred) or self._lags()):
+        is_untouched = self._sharing.untouched(self._o.nodes.get(r.node).key)
+        if r.cache & p.WOULD_CACHE and is_untouched and self._policy.opens:
+            r.unique |= p.CACHEABLE
+        if r.cache & p.HAS_CACHE and self._policy.names and not is_untouched and (isinstance(reply, Deferred) or self._lags()):
             r.unique |= p.DROP_ALL
         elif r.cache & p.WANTS_ATTRIBUTES and isinstance(reply, int) and self._is_at_end(r, reply):
             attributes = self._o.nodes.attributes_ahead(r.node)
