@@ -92,6 +92,8 @@ def kinds(size: Size) -> dict[str, str]:
         f"copy {size.mib} MiB": "cat large > large2; rm large2",
         f"{2 * size.mib} MiB into a pipe": f"head -c {2 * size.mib}M /dev/zero",
         f"read {size.files:,} small files": "cksum samples/* > sums",
+        f"read {size.mib} MiB": "cksum large",
+        f"append to a log {size.files:,} times": f'rm -f steps; for i in $(seq {size.files}); do echo "step $i" >> steps; done',
     }
 
 
