@@ -75,8 +75,9 @@ async def follow(pid: Callable[[], int], epoch: Callable[[], int], tell: Callabl
 
 def check_thawed(pid: int, what: str) -> None:
     """Raise :class:`CannotMove` with the message ``what`` if the process's unit is frozen, because CRIU cannot work in it."""
-    if state(pid).frozen:
-        raise CannotMove(what, reasons=[FROZEN])
+    with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+        if hierarchies.frozen(hierarchies.of(pid)):
+            raise CannotMove(what, reasons=[FROZEN])
 
 
 def reasons_against_move(pid: int, rss: int, *, stays: bool) -> list[str]:

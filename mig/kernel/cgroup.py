@@ -27,7 +27,7 @@ def root() -> Path:
 def memberships(pid: int | str = "self") -> list[tuple[list[str], str]]:
     """Return the v1 controllers (empty for v2) and the group of ``pid`` in each hierarchy. Raises ``ProcessLookupError``."""
     try:
-        text = os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes())
+        text = os.fsdecode(procfs.read(f"/proc/{pid}/cgroup"))
     except (FileNotFoundError, ProcessLookupError) as e:
         raise ProcessLookupError(errno.ESRCH, f"no process {pid}") from e
     lines = (line.split(":", 2) for line in text.split("\n") if line)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from mig.kernel import cgroup, hierarchies
+from mig.kernel import cgroup, hierarchies, procfs
 from mig.kernel.hierarchies import Membership
 from mig.model import Mapped
 from mig.records import record
@@ -89,7 +89,7 @@ def _write_cpu(group: Path, quota: int, *, v2: bool) -> None:
 
 def _words(file: Path) -> list[str]:
     try:
-        return file.read_text().split()
+        return procfs.read(file).decode().split()
     except FileNotFoundError:
         return []  # the controller is not enabled there
 

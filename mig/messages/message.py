@@ -99,14 +99,21 @@ def warm_up() -> None:
         kinds += kind.__subclasses__()
 
 
+@cache
+def _parts(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return the class and the type arguments of a field type, without its None."""
+    if NoneType in (of := get_args(kind)):
+        return _parts(next(k for k in of if k is not NoneType))
+    return dict if is_typeddict(kind) else get_origin(kind) or kind, of
+
+
 def _convert(kind: Any, value: Any) -> Any:
     """Convert ``value``, which is not None, to the field type ``kind``; raise ``TypeError`` if it does not fit."""
     if kind is Any or type(value) is kind:
         return value
-    of = get_args(kind)
-    if NoneType in of:
-        return _convert(next(k for k in of if k is not NoneType), value)
-    origin: Any = dict if is_typeddict(kind) else get_origin(kind) or kind
+    origin, of = _parts(kind)
+    if origin is Any or (type(value) is origin and not of):
+        return value
     if origin is tuple:
         if not isinstance(value, (list, tuple)):
             raise TypeError(f"{type(value).__name__} instead of a list")

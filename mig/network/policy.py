@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
-from mig.kernel import cgroup, libc
+from mig.kernel import cgroup, libc, procfs
 from mig.kernel.netlink import NETFILTER, ROUTE, Netlink, attributes
 
 _GET_NFT_RULE, _GET_GENERATION, _GET_FIB_RULE = 10 << 8 | 7, 10 << 8 | 16, 34
@@ -70,8 +70,8 @@ def _legacy() -> bool:
     """Return whether iptables-legacy may match on the sender. It reveals only its tables and loaded matches, not the rules."""
     for name in ("ip", "ip6"):
         with contextlib.suppress(FileNotFoundError):
-            tables, matches = (Path(f"/proc/net/{name}_tables_{what}").read_text().split() for what in ("names", "matches"))
-            if tables and {"owner", "cgroup"} & {*matches}:
+            tables, matches = (procfs.read(f"/proc/net/{name}_tables_{what}").split() for what in ("names", "matches"))
+            if tables and {b"owner", b"cgroup"} & {*matches}:
                 return True
     return False
 

@@ -54,7 +54,7 @@ class _Table:
 
 def pid_max() -> int:
     """Return ``kernel.pid_max``."""
-    return int(Path("/proc/sys/kernel/pid_max").read_text())
+    return int(procfs.read("/proc/sys/kernel/pid_max"))
 
 
 def reserved() -> list[PidRange]:
