@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from mig.messages.message import Message
-from mig.model import Mapped
+from mig.model import Mapped, ProcessFacts
 from mig.records import record
 
 
@@ -30,6 +30,11 @@ class AskPids(Message, op="pids?", by="the keeper", answered=(Pids,)):
     """The host's ``kernel.pid_max``."""
     avoid: list[int] = field(default_factory=list)
     """The IDs that the arriving guest needs in its cell."""
+
+    @classmethod
+    def first_of(cls, f: ProcessFacts, limit: int) -> AskPids:
+        """Return the question for the first range of a cell."""
+        return cls(limit=limit, avoid=sorted({f.pid, f.ppid, f.pgid, f.sid, f.tpgid, *f.tree, *f.tids}))
 
 
 @record(frozen=True, kw_only=True)

@@ -114,7 +114,7 @@ class HomeNetwork:
         group = self._as_sender().cgroup
         required, why = self._policy.by_sender(group), ""
         try:
-            self._prepare()
+            self.prepare()
         except OSError as e:
             why = f"home cannot lend it its network ({e.strerror}): try again later"
         if why := policy.obstacle(group, by_sender=required, unable=self.why_not or "", users=len(facts.uids)) or why:
@@ -132,7 +132,8 @@ class HomeNetwork:
         if self.why_not is None:
             self.why_not = unable()
 
-    def _prepare(self) -> None:
+    def prepare(self) -> None:
+        """Lease ports, and begin to follow home's routes. Idempotent; raises ``OSError``."""
         self.probe()
         if not self.why_not and self._routes is None:
             self._ports.open()
@@ -233,7 +234,7 @@ class HomeNetwork:
         """
         if self._wires is not None:
             return
-        self._prepare()
+        self.prepare()
         if self._routes is None:
             return
         self._wires = Wiring(self._as_sender(), self._routes.mtu)

@@ -118,6 +118,11 @@ class Wiring:
         self._parts.close()
 
 
+def is_able() -> bool:
+    """Return whether :func:`unable` has succeeded in this process, and so will not block."""
+    return _is_able
+
+
 def unable() -> str:
     """Return why this node cannot lend its network, or "" if it can. The probe leaves nothing behind, and its success is cached."""
     global _is_able

@@ -173,6 +173,10 @@ class Children:
 
     # -- keepers ---------------------------------------------------------------------------------------------------------------
 
+    def reserve_ahead(self) -> None:
+        """Reserve the first cell's PID range in the background, while its host is reading the request."""
+        self._guest.tasks.spawn(self._reservations.allocate_ahead(1, AskPids.first_of(self._guest.facts, registry.pid_max())))
+
     async def answer(self, k: KeeperLink, m: wire.Map) -> bool:
         """Handle the message if it is about children, and return whether it was."""
         match read(m, *children.FROM_KEEPER):

@@ -33,10 +33,19 @@ class Reservations:
         self._stored: list[PidRange] = []
         self._lock = asyncio.Lock()
         self._is_steering = False
+        self._ahead: tuple[int, AskPids, Pids] | None = None
+
+    async def allocate_ahead(self, epoch: int, m: AskPids) -> None:
+        """Reserve a range now, which the next :meth:`allocate` returns if it is asked the same."""
+        if (answer := await self.allocate(epoch, m)).first:
+            self._ahead = epoch, m, answer
 
     async def allocate(self, epoch: int, m: AskPids) -> Pids:
         """Reserve a range for the cell of ``epoch``."""
         async with self._lock:
+            ahead, self._ahead = self._ahead, None
+            if ahead is not None and ahead[:2] == (epoch, m) and self._ranges.get(PidRange(ahead[2].first, ahead[2].last)) == epoch:
+                return ahead[2]
             if m.avoid:  # a new cell: earlier ones of this epoch were aborted, though their links may not have closed yet
                 self.release(lambda e: e == epoch)
             held = sum(e == epoch for e in self._ranges.values())

@@ -67,6 +67,8 @@ class MoveCoordinator:
         self._network, self._requests, self._job_files, self._children = network, requests, job_files, children
         self.order: MoveOrder | None = None
         """The move in progress, or the last one."""
+        self.first_host: NodeInfo | None = None
+        """The node to which the guest has gone from home."""
         self.parent, self._relatives = ParentLink(), relatives
         self._hop: HopWatch | None = None
         self._has_stored_locks = False  # whether the file server holds locks for a guest that is stored
@@ -154,7 +156,7 @@ class MoveCoordinator:
         assert g.starter is not None
         listener.expect(1, to.id, order.begin(g.new_move_id()))
         ours, request = HomeContext(g.pid, g.node, self._resources, listener), partial(self._requests.build, 1, order.wanted.kind)
-        source = self._source = ExecSource(ours, g.facts, Destination(to), order.mid, request, g.starter)
+        source = self._source = ExecSource(ours, g.facts, Destination(to), order.mid, request, g.starter, self._children.reserve_ahead)
         g.set_facts(source.facts)
         runner = Runner(source, exec_source.PLAN, progress=order.progress, doubt=self.on_doubt)
         result = await runner.run(order.wanted.timeout)
@@ -172,6 +174,7 @@ class MoveCoordinator:
         g = self._guest
         g.post(MoveAdvanced(Move.SETTLING))
         g.update(nmigs=1)
+        self.first_host = order.to
         self._set_host(order.to, order.boots)
         self.on_arrival(1, [e.id for e in facts.externals])
 

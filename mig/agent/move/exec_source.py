@@ -23,21 +23,26 @@ from mig.migration import starter
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.model import MoveResult, ProcessFacts
+from mig.network import wiring
+from mig.tasks import all_of
 
 PLAN = [Step.ASK, Step.RESTORE, Step.VERIFY]
 
 
 class ExecSource:
-    """The actions of one start on ``dest`` for the ``mosrun`` behind ``link``. ``request`` builds home's part of the prepare message."""
+    """The actions of one start on ``dest`` for the ``mosrun`` behind ``link``. ``request`` builds home's part of the prepare message.
+
+    ``on_asked`` is called when that has been sent.
+    """
 
     def __init__(
         self, home: HomeContext, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]],
-        link: socket.socket,
+        link: socket.socket, on_asked: Callable[[], None],
     ) -> None:  # fmt: skip
         self._home, self._dest, self._mid, self._request, self._link = home, dest, mid, request, link
         self.facts = dataclasses.replace(facts, uses=NOTHING.text, compares=[])  # the program has not run CPUID or stat yet
         self._start: Start | None = None
-        self._is_accepted = False
+        self._is_accepted, self._on_asked = False, on_asked
         self._cpu_s = -procfs.cpu_s(os.getpid())
 
     async def do(self, step: Step) -> None:
@@ -70,15 +75,22 @@ class ExecSource:
             raise CannotMove(f"{facts.comm} ({facts.pid}) cannot be moved", reasons=facts.reasons)
         with starter.stopped(self._link, facts):
             self._start = starter.describe(self._link, facts)
-            await home.resources.open(facts, home.node.addr)
-        await asyncio.to_thread(home.resources.network.probe)
+            await all_of(home.resources.open(facts, home.node.addr), self._prepare_network())
         home.resources.externals.record_offsets()
         await home.resources.inherit_locks([facts.pid], locked=False)
         priority.group_high()
         await self._dest.ask_for_cell(self._request() | SourcesPart(facts=facts, start=self._start).to_map())
+        self._on_asked()
         if not (await self._dest.prepared()).starts:
             raise CannotMove(f"{self._dest.node.name} now runs an older version, which cannot start a job by exec", hint="try again")
         await home.listener.wait_for(1, [e.id for e in facts.externals])
+
+    async def _prepare_network(self) -> None:
+        """Do most of the work for the network's offer while the file server gets ready."""
+        network = self._home.resources.network
+        await (asyncio.sleep(0) if wiring.is_able() else asyncio.to_thread(network.probe))  # its order goes out first
+        with contextlib.suppress(OSError):  # the offer tries again, and reports the error
+            network.prepare()
 
     async def write_commit(self) -> None:
         """Tell ``mosrun`` that it must not execute the program any more."""

@@ -75,9 +75,7 @@ class ProcessReporter:
 
     async def reserve(self, agent: AgentLink) -> None:
         """Get the first PID range, while nobody else reads from the agent. Raises :class:`CannotMove`."""
-        f = self._facts
-        needed = sorted({f.pid, f.ppid, f.pgid, f.sid, f.tpgid, *f.tree, *f.tids})
-        answer = await agent.talk(AskPids(limit=registry.pid_max(), avoid=needed), Pids)
+        answer = await agent.talk(AskPids.first_of(self._facts, registry.pid_max()), Pids)
         if not answer.first:
             raise CannotMove(f"its home cannot reserve PIDs for its children: {answer.why_not}")
         self.pid_range = PidRange(answer.first, answer.last)
