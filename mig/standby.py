@@ -16,7 +16,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 
 from mig import losses, process_names, spawn, wire
 from mig.kernel import libc, priority, procfs
@@ -86,12 +86,13 @@ class Standby:
                 self._sock.send(wire.dumps(Mounted(mount=mount).to_map()))  # atomic: a packet
 
     def wait(
-        self, key: str, *, fds: Collection[int], children: Collection[int], threads: Collection[str], until: Collection[int]
-    ) -> dict[str, str] | None:
+        self, key: str, *, fds: Collection[int], children: Collection[int], threads: Collection[str], until: Collection[int],
+        serve: Mapping[int, Callable[[], None]] | None = None,
+    ) -> dict[str, str] | None:  # fmt: skip
         """Wait for the next guest, and return the command line for it. Return None if the helper is to exit.
 
         ``fds``, ``children`` and ``threads`` (by name) are what the helper keeps on purpose. The standby ends when one of ``until`` is
-        readable.
+        readable. ``serve`` has what to call when one of its descriptors is.
         """
         if self._sock is None or not key:
             return None
@@ -104,7 +105,10 @@ class Standby:
         spawn.set_title([sys.executable, "-m", __name__])
         try:
             self._sock.send(wire.dumps(Idle(key=key).to_map()))  # atomic: a packet
-            if self._sock not in readable(self._sock, *until):
+            serve = serve or {}
+            while serve.keys() >= set(ready := readable(self._sock.fileno(), *until, *serve)):
+                serve[ready[0]]()
+            if self._sock.fileno() not in ready:
                 self._sock.shutdown(socket.SHUT_RD)  # omdiscd's next send fails; what it has sent is still served
             packet, received, _, _ = socket.recv_fds(self._sock, _PACKET, _FDS)
         except ConnectionError:

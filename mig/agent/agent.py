@@ -12,6 +12,7 @@ import signal
 import socket
 import time
 from functools import partial
+from typing import NamedTuple
 
 from mig import job_stderr, losses, wire
 from mig.agent import cgroups, keeper_link
@@ -21,6 +22,7 @@ from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
+from mig.agent.listener import ParkedListener
 from mig.agent.move.coordinator import MoveCoordinator
 from mig.agent.recovery.checkpoints import Checkpoints
 from mig.agent.recovery.supervisor import Supervisor
@@ -56,6 +58,14 @@ log = logging.getLogger(__name__)
 
 _LAST_MESSAGES_S = 0.05
 """Seconds between the end of the life cycle and the agent's exit, in which its last messages are sent."""
+
+
+class Parked(NamedTuple):
+    """What an agent keeps for its next guest (:mod:`mig.standby`), which goes to the same ``host``."""
+
+    files: FileServerLink
+    listener: ParkedListener
+    host: NodeInfo
 
 
 class Agent:
@@ -102,15 +112,26 @@ class Agent:
             g, self.keepers, self.deputy, self.children, self.resources, self.supervisor, self.exit_report, self.moves.wait_until_served
         )
         self._done = asyncio.Event()
+        self._parked_listener: ParkedListener | None = None
 
-    async def run(self, parked: FileServerLink | None = None, *, may_stand_by: bool = False) -> None:
+    @property
+    def parked(self) -> Parked | None:
+        """What :meth:`run` has left for another guest."""
+        files, listener, host = self.resources.parked, self._parked_listener, self.moves.first_host
+        return None if files is None or listener is None or host is None else Parked(files, listener, host)
+
+    async def run(self, parked: Parked | None = None, *, may_stand_by: bool = False) -> None:
         """Serve until the guest has ended, or the process turns out to stay at home.
 
-        ``parked`` is the previous guest's file server. With ``may_stand_by``, this guest's may be parked in turn (:mod:`mig.standby`).
+        ``parked`` is what the previous guest has left. With ``may_stand_by``, this one may leave :attr:`parked` in turn.
         """
         g = self.guest
-        self.resources.parked, self.requests.may_stand_by = parked, may_stand_by
-        self.keepers.listener.listen(g.node.addr)
+        self.requests.may_stand_by = may_stand_by
+        if parked is None:
+            self.keepers.listener.listen(g.node.addr)
+        else:
+            self.resources.parked = parked.files
+            self.keepers.listener.unpark(parked.listener, g.node.addr)
         g.watchers.start()
         g.tasks.spawn(address_change.follow(g.node, self.keepers.listener, self.resources))
         g.tasks.spawn(lasting(self.signals.watch_sigstop, 1.0))
@@ -131,7 +152,7 @@ class Agent:
         self.services.close()
         self.keepers.close()
         self.deputy.close()
-        await self.resources.stop(park=may_stand_by and self._has_exited_in_first_cell())
+        await self.resources.stop(park=self._parked_listener is not None and self._has_exited_in_first_cell())
         g.watchers.close()
         await short_writes.wait_for_background()
         if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
@@ -174,6 +195,8 @@ class Agent:
                 self.supervisor.on_exit()
             case lc.Quit():
                 asyncio.get_running_loop().call_later(_LAST_MESSAGES_S, self._done.set)
+                if self.requests.may_stand_by and self._has_exited_in_first_cell():  # now, before the keeper opens its spares
+                    self._parked_listener = self.keepers.listener.park()
 
     # -- orders from omdiscd ---------------------------------------------------------------------------------------------------
 

@@ -6,19 +6,43 @@ An epoch is one stay of the guest in one cell. The next cell connects while the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import logging
 import socket
+import time
 from collections.abc import Callable
 
 from mig import timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.messages.home import Hello
 from mig.tasks import Tasks, wait_for
-from mig.trust import links, listening
+from mig.trust import links, listening, spares
 from mig.trust.rejected_peers import Strangers
+from mig.trust.store import Peer
 
 log = logging.getLogger(__name__)
+
+_RETRY_S = 0.2
+"""Seconds between two attempts to accept while descriptors are short."""
+
+
+class ParkedListener:
+    """The listening socket of an agent on standby, and the spare connections (:mod:`mig.trust.spares`) that its keeper has opened."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self.spares: list[socket.socket] = []
+
+    def accept(self) -> None:
+        """Begin the handshake of one connection. Beyond the limit, the oldest is closed."""
+        try:
+            self.spares.append(links.begin_accept(self.sock.accept()[0], timeouts.grace()))
+        except OSError as e:
+            log.info("accept: %s", e)
+            time.sleep(_RETRY_S)
+        if len(self.spares) > spares.MOST:
+            self.spares.pop(0).close()
 
 
 class KeeperListener:
@@ -55,6 +79,23 @@ class KeeperListener:
             return
         s = listening.open_at(addr, self.port)
         s.setblocking(False)
+        self._serve(s, addr)
+
+    def unpark(self, parked: ParkedListener, addr: str) -> None:
+        """Take over the sockets that :meth:`park` has left, and :meth:`listen`. Each spare must still present this guest's token."""
+        self._serve(parked.sock, addr)
+        self.listen(addr)
+        while parked.spares:
+            self._tasks.spawn(self._await_use(parked.spares.pop()))
+
+    def park(self) -> ParkedListener:
+        """Stop accepting, and return the listening socket for the agent's next guest. Raises ``OSError``."""
+        assert self._listener is not None and self._accepting is not None
+        parked = ParkedListener(self._listener.dup())
+        self._accepting.cancel()
+        return parked
+
+    def _serve(self, s: socket.socket, addr: str) -> None:
         if self._accepting is not None:
             self._accepting.cancel()
         self._listener, self.addr, self.port = s, addr, s.getsockname()[1]
@@ -68,7 +109,7 @@ class KeeperListener:
                     s, source = await loop.sock_accept(listener)
                 except OSError as e:  # out of descriptors
                     log.warning("accept: %s", e)
-                    await asyncio.sleep(0.2)
+                    await asyncio.sleep(_RETRY_S)
                     continue
                 self._tasks.spawn(self._hello(s, listening.plain(str(source[0]))))
 
@@ -82,7 +123,27 @@ class KeeperListener:
             self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             return
         try:
-            hello = Hello.from_map(await wait_for(wire.arecv(s), timeouts.GREETING()))
+            m = await wait_for(wire.arecv(s), timeouts.GREETING())
+        except (OSError, EOFError, TimeoutError) as e:
+            self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
+            s.close()
+            return
+        await self._admit(s, peer, m, source)
+
+    async def _await_use(self, spare: socket.socket) -> None:
+        with contextlib.ExitStack() as unless_used:
+            unless_used.enter_context(spare)
+            try:
+                _, peer = await wait_for(links.authenticate(spare), timeouts.PROOF())
+                m = await wire.arecv(spare)
+            except (OSError, EOFError, TimeoutError):
+                return  # the keeper has had no use for it
+            unless_used.pop_all()
+        await self._admit(spare, peer, m, peer.name)
+
+    async def _admit(self, s: socket.socket, peer: Peer, m: wire.Map, source: str) -> None:
+        try:
+            hello = Hello.from_map(m)
             epoch = hello.epoch
             if not hmac.compare_digest(hello.token, self.token):
                 raise wire.WireError("wrong token")
@@ -90,8 +151,8 @@ class KeeperListener:
                 raise wire.WireError(f"{peer.name} is not where the guest's cell {epoch} is")
             if hello.mid not in (None, self.moves.get(epoch)):
                 raise wire.WireError(f"{peer.name} connects too late: the move {hello.mid} was aborted")
-        except (OSError, EOFError, TimeoutError, TypeError) as e:
-            self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
+        except (wire.WireError, TypeError) as e:
+            self._strangers.say(log, source, f"connections are refused: {e}")
             s.close()
             return
         async with self._arrived:

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
-from mig import eventloop, faults, logs, paths, process_names, spawn
+from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts
 from mig.errors import MigError
 from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
@@ -26,7 +26,7 @@ from mig.standby import KEY, Standby
 from mig.trust import links
 
 if TYPE_CHECKING:
-    from mig.agent.resources.fileserver_link import FileServerLink
+    from mig.agent.agent import Parked
 
 _FIRST_MOVE = ("mig.deputy.convert_main", "mig.criu.dump_helper")
 """The helpers that every first move to another node needs, beside the file server."""
@@ -42,8 +42,8 @@ async def _dismiss_later(work: Awaitable[None]) -> None:
         spawn.dismiss()
 
 
-def _serve(pid: int, link: socket.socket | None, parked: FileServerLink | None, *, may_stand_by: bool) -> FileServerLink | None:
-    """Be the agent of process ``pid``. Return its file server if another guest may follow. ``link``: see :class:`HomeGuest`."""
+def _serve(pid: int, link: socket.socket | None, parked: Parked | None, *, may_stand_by: bool) -> Parked | None:
+    """Be the agent of process ``pid``. Return what it keeps if another guest may follow. ``link``: see :class:`HomeGuest`."""
     from mig.agent.agent import Agent
     from mig.agent.move.crash_recovery import recover, unfinished_moves
 
@@ -56,7 +56,7 @@ def _serve(pid: int, link: socket.socket | None, parked: FileServerLink | None, 
         links.start()  # it initializes OpenSSL while the process is inspected
     agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])), link)
     eventloop.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
-    return agent.resources.parked
+    return agent.parked
 
 
 def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
@@ -67,11 +67,15 @@ def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
             parked = _serve(int(given["--pid"]), link, parked, may_stand_by=standby.is_offered)
         if parked is None or (relay := links.lend()) is None:
             break
-        control = parked.control.fileno()
-        fds, threads = {control, *links.descriptors(), *registry.steering_fds}, ("verdicts", registry.STEERING_THREAD)
-        given = standby.wait(given[KEY], fds=fds, children=(parked.proc.pid, links.pid()), threads=threads, until=(control, relay))
+        files, listener, host = parked
+        links.connect_ahead(host.id, host.addr, host.port, dead_after=timeouts.SILENCE(host.patience))
+        control, listening = files.control.fileno(), listener.sock.fileno()
+        given = standby.wait(
+            given[KEY], fds={control, listening, *links.descriptors(), *registry.steering_fds}, children=(files.proc.pid, links.pid()),
+            threads=("verdicts", registry.STEERING_THREAD), until=(control, relay), serve={listening: listener.accept},
+        )  # fmt: skip
     if parked is not None:
-        eventloop.run(parked.stop())
+        eventloop.run(parked.files.stop())
 
 
 def main() -> int:

@@ -42,6 +42,11 @@ async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any
     return s
 
 
+def connect_ahead(home: NodeInfo, request: HomesPart, count: int) -> None:
+    """Open ``count`` spare connections to that agent, for its next guest."""
+    links.connect_ahead(home.id, *request.agent, count, dead_after=timeouts.grace(), lasting=True)
+
+
 class AgentLink:
     """The message connection to the home agent. Several tasks may send, but only one may read."""
 

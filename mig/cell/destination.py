@@ -74,7 +74,7 @@ from mig.network.receive_buffers import ReceiveBuffers
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
-from mig.trust import links
+from mig.trust import links, spares
 
 log = logging.getLogger(__name__)
 
@@ -153,6 +153,7 @@ class DestinationKeeper(KeeperBase):
         self._work = workdir.make(self.mid, "destination", self.facts.rss)
         self.memory.start(self.work / "img", cell_cgroup(self.mid))
         eventloop.run(self._connect_home())
+        spares.close()
         files = self._connect_files(parked) if self.mode == "remote" else None
         # Processes with different credentials share this kernel's dentry cache, and an older home leaves some permission checks to this
         # kernel.
@@ -247,7 +248,7 @@ class DestinationKeeper(KeeperBase):
             tmpfs = f"/proc/{cell.init_pid}/root{paths.CELL_SHM}"
             cell.guest_cgroup = self.semaphores.make_placeholders(len(self.facts.semaphores), tmpfs, cell.guest_cgroup)
         self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._frozen)
-        shim = not layout.shim_problem()
+        shim = start is None and not layout.shim_problem()
         # The source may name arbitrary connections only if the cell has its own network namespace, whose traffic home filters.
         self._connects = shim and self.network.is_homes
         prepared = Prepared(
@@ -256,7 +257,8 @@ class DestinationKeeper(KeeperBase):
             pins=True, shm=True, starts=start is not None,
         )  # fmt: skip
         tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
-        await asyncio.to_thread(self.prepared.read_ahead)
+        if start is None:  # else the exec is ordered first, before that thread begins to compete for the interpreter
+            await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         helpers = procfs.tree(os.getpid())
         head, locks, marks, ready = await (self._restore() if start is None else self._launch(start))
@@ -290,7 +292,7 @@ class DestinationKeeper(KeeperBase):
         self.tracers.on_restored(self._guest, self.request)
         bind = self.mode == "remote"
         self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.tracers.offset_queries)
-        if self._served >= 0 and self.agreed.root_allowed:
+        if self._served >= 0 and self.agreed.root_allowed and start is None:  # only an ordinary user's job starts by exec
             ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         if bind and self.request.syncs_output:

@@ -44,6 +44,7 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
+from mig.network import cell as cells
 from mig.os_errors import failure
 from mig.pids.ranges import PidRange
 from mig.standby import Standby, keeper_key
@@ -383,7 +384,9 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Stand
         standby.announce(keeper.mount_id)
     eventloop.run(keeper.serve())
     if keeper.parked is not None:
-        keeper.network.destroy()
+        keeper.network.destroy()  # first: the agent keeps only the connections that come after the deputy's exit
+        agent_link.connect_ahead(keeper.home, request, 1 + len(request.facts.externals))
+        cells.make_spare(request.network)
     return keeper_key(request, keeper.mount_id), keeper.parked
 
 
@@ -405,7 +408,7 @@ def main() -> None:
         if parked is None:
             return
         links.retain(parked.links)
-        fds = parked.descriptors() | links.descriptors() | tracepoints.anchors()
+        fds = parked.descriptors() | links.descriptors() | tracepoints.anchors() | cells.spare_descriptors()
         given = standby.wait(key, fds=fds, children=(links.pid(),), threads=("notifications",), until=[parked.down])
     if parked is not None:
         parked.close()

@@ -6,6 +6,7 @@ A guest thus reaches home's local services, and itself, through home. Only packe
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import fcntl
 import logging
 import os
@@ -46,6 +47,8 @@ QUEUE = 30000
 _NO_CAP_NET_ADMIN = "omdiscd may not create networks there (CAP_NET_ADMIN)"
 _has_rules = False
 """Whether this process has found nf_tables to work."""
+_spare: tuple[Namespace, HomesNetwork] | None = None
+"""The namespace of :func:`make_spare`, and the network that it reproduces."""
 
 
 def unable() -> str:
@@ -81,7 +84,7 @@ def take(home: HomesNetwork | None) -> tuple[Namespace | None, str]:
         return None, "its home lends none"
     try:
         if not (why := unable()):
-            return Namespace(home), ""
+            return _take_spare(home) or Namespace(home), ""
     except OSError as e:
         log.warning("the guest has no network: %s", e)
         why = e.strerror or str(e)
@@ -89,6 +92,37 @@ def take(home: HomesNetwork | None) -> tuple[Namespace | None, str]:
         reason = f"its home's firewall has rules by user or cgroup, and there it would have the host's network ({why}): choose another node"
         raise CannotMove("the destination cannot give it its home's network", reasons=[reason])
     return None, why
+
+
+def make_spare(home: HomesNetwork | None) -> None:
+    """Create a namespace now, which the next :func:`take` returns if home's network is still the same."""
+    global _spare
+    if home is not None and _spare is None:
+        with contextlib.suppress(OSError):  # take() tries again, and reports the error
+            _spare = Namespace(home), home
+
+
+def spare_descriptors() -> set[int]:
+    """Return the descriptors that :func:`make_spare` holds."""
+    return set() if _spare is None else {_spare[0].fd, _spare[0].device}
+
+
+def _take_spare(home: HomesNetwork) -> Namespace | None:
+    """Return the spare, with the guest's ephemeral ports. Destroy it if anything else differs."""
+    global _spare
+    if _spare is None:
+        return None
+    (namespace, was), _spare = _spare, None
+    with contextlib.ExitStack() as unless_used:
+        unless_used.callback(os.close, namespace.device)
+        unless_used.callback(namespace.close)
+        if dataclasses.replace(was, ports=home.ports, pool=home.pool) != home:
+            return None
+        if was != home:
+            with netlink.entered(namespace.fd):
+                _ports(home)
+        unless_used.pop_all()
+    return namespace
 
 
 class Namespace:

@@ -29,7 +29,7 @@ from collections.abc import Collection
 from mig import paths, timeouts, wire
 from mig.kernel.ready import readable
 from mig.records import record
-from mig.trust import store
+from mig.trust import spares, store
 from mig.trust.addresses import Addresses
 from mig.trust.store import Peer
 from mig.trust.verdicts import FailedSend, Verdicts
@@ -48,6 +48,8 @@ _ORDER = struct.Struct("=Qc7x")
 _PACKETS = struct.Struct("=QcBHHxx")
 """A command to tunnel packets. It adds whether to start paused, the netfilter queue's number, and the MTU of the cell's interface."""
 _POLL_S = 0.05
+_AHEAD_S = 0.1
+"""Timeout in seconds for the TCP connection of a spare. The next guest may be waiting."""
 NOBODY = Peer(0, "")
 """The peer that stands for any certificate that the pool does not know."""
 
@@ -158,8 +160,8 @@ def pid() -> int:
 
 
 def descriptors() -> set[int]:
-    """Return the descriptors with which this process controls its relay."""
-    found = {_barrier.fileno()} if _barrier is not None else set()
+    """Return the descriptors with which this process controls its relay, and those of its spares."""
+    found = spares.descriptors() | ({_barrier.fileno()} if _barrier is not None else set())
     if _relay is not None:
         found |= {_relay.control.fileno(), *([_relay.verdicts.fd] if _relay.verdicts is not None else [])}
     return found
@@ -465,20 +467,45 @@ async def connect(
     Raises ``OSError``, ``TimeoutError``, or :class:`Stranger` if the wrong node answers.
     """
     addr = _near(node, addr) if lasting else addr
-    loop = asyncio.get_running_loop()
-    async with asyncio.timeout(timeout or timeouts.PROOF()):
-        s = tcp(addr)
-        try:
-            s.setblocking(False)
-            await loop.sock_connect(s, (addr, port))
-            wire.tune(s, dead_after)
-        except BaseException:
-            s.close()
-            raise
-        plain, _ = await _handshake(s, _LASTING if lasting else _CLIENT, node)
+    if (plain := _ready_spare(spares.Server(node, addr, port, lasting))) is None:
+        async with asyncio.timeout(timeout or timeouts.PROOF()):
+            s = tcp(addr)
+            try:
+                s.setblocking(False)
+                await asyncio.get_running_loop().sock_connect(s, (addr, port))
+                wire.tune(s, dead_after)
+            except BaseException:
+                s.close()
+                raise
+            plain, _ = await authenticate(_hand_over(s, _LASTING if lasting else _CLIENT), node)
     if lasting:
         _note(plain, node, addr, port)
     return plain
+
+
+def connect_ahead(node: int, addr: str, port: int, count: int = 1, *, dead_after: float, lasting: bool = False) -> None:
+    """Replace this process's spares (:mod:`mig.trust.spares`) with ``count`` that :func:`connect` can use. Blocks briefly."""
+    spares.close()
+    addr = _near(node, addr) if lasting else addr
+    with contextlib.suppress(OSError):  # connect() tries again, and reports the error
+        for _ in range(min(count, spares.MOST)):
+            with tcp(addr) as s:
+                s.settimeout(_AHEAD_S)
+                s.connect((addr, port))
+                wire.tune(s, dead_after)
+                spares.add(spares.Server(node, addr, port, lasting), _hand_over(s, _LASTING if lasting else _CLIENT))
+
+
+def _ready_spare(server: spares.Server) -> socket.socket | None:
+    """Return a spare that has finished its handshake with the right node, and is still open. Close those that are not."""
+    while (plain := spares.take(server)) is not None:
+        plain.setblocking(False)
+        with contextlib.suppress(OSError):
+            peer = known().who(_fingerprint(report)) if len(report := plain.recv(HEADER)) == HEADER else None
+            if peer is not None and peer.id == server.node and not readable(plain, seconds=0):
+                return plain
+        plain.close()
+    return None
 
 
 def _near(node: int | None, addr: str) -> str:
@@ -498,16 +525,19 @@ async def accept(
 
     With ``strangers``, an unknown peer is returned as :data:`NOBODY` instead of raising. Otherwise as :func:`connect`.
     """
-    try:
+    async with asyncio.timeout(timeout or timeouts.PROOF()):
+        return await authenticate(begin_accept(conn, dead_after), strangers=strangers)
+
+
+def begin_accept(conn: socket.socket, dead_after: float) -> socket.socket:
+    """Have the relay begin the handshake of an accepted connection, which is closed. Return the socket for :func:`authenticate`."""
+    with conn:
         wire.tune(conn, dead_after)
-        async with asyncio.timeout(timeout or timeouts.PROOF()):
-            return await _handshake(conn, _SERVER, None, strangers=strangers)
-    finally:
-        conn.close()
+        return _hand_over(conn, _SERVER)
 
 
-async def _handshake(conn: socket.socket, role: bytes, node: int | None, *, strangers: bool = False) -> tuple[socket.socket, Peer]:
-    plain = _hand_over(conn, role)
+async def authenticate(plain: socket.socket, node: int | None = None, *, strangers: bool = False) -> tuple[socket.socket, Peer]:
+    """Wait, without a timeout, for the handshake behind ``plain``, which is closed on failure. Otherwise as :func:`accept`."""
     try:
         plain.setblocking(False)
         try:

@@ -61,6 +61,13 @@ def child(pid: int, name: str) -> int:
     return found
 
 
+def agents_port(lab: Any) -> int:
+    """Return the port on which the idle agent listens."""
+    (agent,) = idle(lab, "n1")
+    (line,) = [line for line in lab.run("n1", "ss -Hltnp", check=True).stdout.splitlines() if f"pid={procfs.inner(agent)}," in line]
+    return int(line.split()[3].rpartition(":")[2])
+
+
 def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) -> None:
     file = f"{SHARED}/input"
     digest = lab.run("n1", f"head -c 1M /dev/urandom > {file}; sleep 0.1; md5sum {file}", USER, check=True).stdout
@@ -182,6 +189,46 @@ def test_a_later_job_has_network_locks_and_a_shared_offset(lab: Any) -> None:
         job = "mosrun -N n2 bash -ec 'test -d /.cell; exec 4>lock; flock -n 4; cat < /dev/tcp/127.0.0.1/7431'"
         assert lab.run("n1", f"{{ echo {n}; {job}; echo end; }} > log; cat log", USER, cwd=AT, check=True).stdout == f"{n}\nhello\nend\n"
         lab.wait_for(lambda: idle(lab, "n1") == first and idle(lab, "n2"), "the same agent stands by again")
+
+
+@pytest.mark.thorough
+def test_the_next_job_gets_the_spares_and_leaves_new_ones(lab: Any) -> None:
+    def connections() -> set[str]:
+        return {line.split()[2] for line in lab.run("n2", f"ss -Htn state established dport {port}", check=True).stdout.splitlines()}
+
+    away(lab, "true")
+    (keeper,), port = idle(lab, "n2"), agents_port(lab)
+    for n in range(2):
+        lab.wait_for(lambda: away(lab, "echo") and len(connections()) > 2, "spares, which a slow agent may miss")
+        (namespace,) = [to for to in procfs.targets([keeper])[keeper].values() if to.startswith("net:")]
+        spares = connections()
+        script = f"readlink /proc/self/ns/net > ns{n}; until [ -e end{n} ]; do sleep 0.01; done"
+        lab.spawn("n1", ["bash", "-c", f"mosrun -N n2 bash -c '{script}' 2>&1 | cat"], USER, cwd=AT)
+        assert wait_text(lab, f"{AT}/ns{n}").strip() == namespace
+        used = connections()
+        assert len(used) >= 2 and used <= spares
+        lab.run("n1", f"touch {AT}/end{n}", check=True)
+        lab.wait_for(lambda: idle(lab, "n1") and idle(lab, "n2") == [keeper], "the helpers stand by")
+        lab.wait_for(lambda used=used: not connections() & used, "the end of the job's connections")
+
+
+@pytest.mark.thorough
+def test_a_job_sees_how_homes_network_has_changed_during_the_standby(lab: Any) -> None:
+    away(lab, "true")
+    first = idle(lab, "n1") + idle(lab, "n2")
+    for verb in ("add", "del"):
+        lab.run("n1", f"ip address {verb} 192.0.2.7/32 dev lo", check=True)
+        assert ("192.0.2.7" in away(lab, "ip address")) == (verb == "add")
+    assert idle(lab, "n1") + idle(lab, "n2") == first
+
+
+@pytest.mark.thorough
+def test_a_job_starts_when_other_connections_have_displaced_the_spares(lab: Any) -> None:
+    away(lab, "true")
+    first = idle(lab, "n1") + idle(lab, "n2")
+    lab.run("n1", f"for _ in $(seq 8); do : < /dev/tcp/{lab.lab.node('n1').addr}/{agents_port(lab)}; done", check=True)
+    assert away(lab, "echo 1") == "1\n"
+    assert idle(lab, "n1") + idle(lab, "n2") == first
 
 
 @pytest.mark.thorough

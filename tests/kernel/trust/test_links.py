@@ -18,9 +18,13 @@ import pytest
 from omdiscd.moves.connections import ConnectionPool
 
 from mig import paths, timeouts, wire
+from mig.agent.keeper_link import KeeperLink
+from mig.agent.listener import KeeperListener
+from mig.kernel.ready import readable
+from mig.messages.home import Hello
 from mig.messages.nodes import AskInfo
 from mig.model import NodeInfo
-from mig.trust import links, store
+from mig.trust import links, spares, store
 from mig.trust.rejected_peers import Strangers
 from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE
@@ -82,6 +86,68 @@ def test_messages_and_ends_pass_in_both_directions(listener: socket.socket) -> N
         with pytest.raises(EOFError):
             await wire.arecv(b)
         b.close()
+
+    run(main)
+
+
+@pytest.mark.parametrize("change", ["none", "closed", "revoked", "old"])
+def test_a_spare_is_used_only_while_it_is_open_and_known(listener: socket.socket, change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        links.connect_ahead(1, *listener.getsockname(), dead_after=300)
+        (spare,) = spares.descriptors()
+        theirs, _ = await links.accept((await asyncio.get_running_loop().sock_accept(listener))[0])
+        address = listener.getsockname()
+        listener.close()
+        with theirs:
+            assert readable(spare, seconds=PATIENCE)
+            if change == "closed":
+                theirs.close()
+                hangup = select.poll()
+                hangup.register(spare, select.POLLRDHUP)
+                assert hangup.poll(PATIENCE * 1000)
+            elif change == "revoked":
+                links.known().write([(1, "n1", "A" * 22)])
+            elif change == "old":
+                monkeypatch.setattr(spares, "_FRESH_S", 0)
+            if change == "none":
+                with await links.connect(1, *address) as ours:
+                    await wire.asend(ours, op="there")
+                    assert (await wire.arecv(theirs))["op"] == "there"
+            else:
+                with pytest.raises(ConnectionRefusedError):
+                    await links.connect(1, *address)
+        spares.close()
+
+    run(main)
+
+
+def test_a_spare_to_an_agent_needs_the_token_of_the_next_guest() -> None:
+    async def main() -> None:
+        keepers = asyncio.Queue[KeeperLink]()
+        first, second = (KeeperListener(token, keepers.put_nowait, lambda s, _: s.close()) for token in (b"first", b"second"))
+        first.listen("127.0.0.1")
+        await asyncio.sleep(0)
+        parked = first.park()
+        first.close()
+        links.connect_ahead(1, first.addr, first.port, 2, dead_after=300, lasting=True)
+        for _ in range(2):
+            assert readable(parked.sock, seconds=PATIENCE)
+            parked.accept()
+        assert all(readable(spare, seconds=PATIENCE) for spare in spares.descriptors())
+        second.unpark(parked, first.addr)
+        second.expect(1, 1, "move")
+        for token in (b"first", b"second"):
+            left = spares.descriptors()
+            with await links.connect(1, second.addr, second.port, lasting=True) as s:
+                assert s.fileno() in left
+                await wire.asend(s, **Hello(token=token, epoch=1, kind="keeper").to_map())
+                if token == b"first":
+                    with pytest.raises(EOFError):
+                        await wire.arecv(s)
+                    assert keepers.empty()
+                else:
+                    (await keepers.get()).close()
+        second.close()
 
     run(main)
 
