@@ -128,6 +128,8 @@ class GuestLocks:
         self._old: list[OldLocks] = []
         self._has_begun = False
         """Whether a handover has begun. Without one, the locks of all mounts are the guest's own, not a copy's."""
+        self._is_source_gone = False
+        """Whether no mount would hold the old locks if the move were aborted."""
         self._left: list[OldLocks] = []
         """Locks of a mount that ended unexpectedly, kept because its guest may be restarted."""
         self._ours: frozenset[int] = frozenset()
@@ -187,6 +189,7 @@ class GuestLocks:
                 if old := m.old_locks():
                     m.leaving = True
                     self._old += _merge(old, self._old)
+            self._is_source_gone = not self._old
             if self._old:
                 _close(before + left)
                 return
@@ -197,6 +200,7 @@ class GuestLocks:
     def keep_for_restart(self, mount: MountLocks) -> None:
         """Keep the locks of a mount whose host may be dead, until the guest is restarted or :meth:`free` is called."""
         with self.lock:
+            self._is_source_gone |= mount in self._mounts and mount.leaving and self._has_begun
             if mount in self._mounts and not mount.leaving and not self._old and (old := mount.old_locks()):
                 mount.leaving = True
                 self._left += old
@@ -233,7 +237,10 @@ class GuestLocks:
             self.free()
 
     def abort_move(self) -> int:
-        """Abort the move: drop the copy's locks and reacquire the source's.  Returns how many were lost to other processes."""
+        """Abort the move: drop the copy's locks and reacquire the source's.  Returns how many were lost to other processes.
+
+        If the source's mount has ended, they are kept as by :meth:`keep_for_restart`.
+        """
         with self.lock:
             if not self._has_begun:
                 return 0
@@ -245,8 +252,10 @@ class GuestLocks:
                 time.sleep(0.01)
             if lost:
                 self.warn(f"other processes took {lost} of its file locks during a move that failed", unreliable=True)
-            self._end()
             self.free()
+            if self._is_source_gone:
+                self._left, self._old = [replace(o, heir=None) for o in self._old], []
+            self._end()
             for m in self._mounts:
                 m.stay()
             return lost
@@ -254,7 +263,7 @@ class GuestLocks:
     def _end(self) -> None:
         self._finish(self._watches[:])
         _close(self._old)
-        self._old, self.originals, self._has_begun = [], frozenset(), False
+        self._old, self.originals, self._has_begun, self._is_source_gone = [], frozenset(), False, False
 
     # -- descriptions that processes at home have as well --------------------------------------------------------------------------
 

@@ -10,8 +10,9 @@ import pytest
 from mig.kernel import cgroup
 from tests.support.kernel.homefs_host import Home, Host, home, host, stop
 from tests.support.kernel.homefs_locks import HOLD_FLOCK, TRY_FLOCK, eventually
+from tests.support.kernel.undo_log import log_directory
 
-__all__ = ["home", "host"]
+__all__ = ["home", "host", "log_directory"]
 
 HOLD_POSIX = """
     f = open("file", "r+b"); fcntl.lockf(f, fcntl.LOCK_EX, 10, 100); fcntl.lockf(f, fcntl.LOCK_SH, 5, 500)
@@ -172,6 +173,33 @@ def test_closes_at_the_source_unlock_only_if_the_move_is_aborted(home: Home, hos
         home.ask(outcome)
     eventually(lambda: home.run(TRY_FLOCK), "free")
     eventually(lambda: home.run(TRY_POSIX), "free free free free free free")
+
+
+@pytest.mark.parametrize("ends", ["before the handover", "after the handover"])
+def test_a_rollback_keeps_the_locks_of_an_ended_mount_for_the_restart(home: Home, host: Host, log_directory: str, ends: str) -> None:
+    home.run('open("file", "wb").write(b"x" * 1000)')
+    assert home.ask("mark", number=1, directory=log_directory) == {"op": "marked"}
+    originals = [host.start(code) for code in (HOLD_FLOCK, HOLD_POSIX)]
+    assert [o.line() for o in originals] == ["held", "held"]
+    if ends == "after the handover":
+        home.ask("hand over")
+    home.hosts.remove(host)
+    host.end()
+    eventually(lambda: "is gone" in home.log.read_text(), True)
+    for original in originals:
+        original.end()
+    if ends == "before the handover":
+        home.ask("hand over")
+    home.ask("given up")
+    assert (home.run(TRY_FLOCK), home.run(TRY_POSIX)) == ("taken", "free taken free taken taken free")
+    other = home.host()
+    home.ask("hand over")
+    restarted = [other.start(code) for code in (HOLD_FLOCK, AS_RESTORED)]
+    assert [r.line() for r in restarted] == ["held", "held"]
+    home.ask("arrived")
+    for r in restarted:
+        r.end()
+    eventually(lambda: (home.run(TRY_FLOCK), home.run(TRY_POSIX)), ("free", "free free free free free free"))
 
 
 def test_a_guest_that_restarts_in_the_middle_of_a_move_keeps_its_locks(home: Home, host: Host) -> None:
