@@ -24,6 +24,7 @@ class Fault(StrEnum):
 
     WITHIN_STEP = "within_step"  # source; see :func:`run_step`
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
+    BEFORE_CONNECTED = "before_connected"  # pager, with its fd holders started, not yet reported to the keeper
     BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input
     MID_INJECTION = "mid_injection"  # the injector, with a thread's registers modified
     BEFORE_FREEZE = "before_freeze"  # source

@@ -96,6 +96,7 @@ class Process:
             self._reconnect()  # it may not have been told yet that it is not needed any more
         for fd in self.holders:
             pager.poll.register(fd, select.EPOLLIN)
+        faults.reach_blocking(Fault.BEFORE_CONNECTED)
         self.say(messages.Connected(guardians=list(self.holders.values()), log=events.fd))
         if adopt and adopt.pushing:
             pager.start_push(again=True)

@@ -96,6 +96,18 @@ def test_its_memory_is_lost_while_the_copy_waits_for_go(lab: LabUnderTest, job: 
     job.end()
 
 
+@pytest.mark.thorough
+def test_the_pager_dies_at_its_start(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    """Its fd holders keep its connection to the keeper open."""
+    faults.set("n2", "before_connected", "die")
+    said = job.migrate("n2", "--mode", "post-copy", "--json")
+    faults.clear("n2", "before_connected")
+    assert said.returncode == 0 and "the pager did not start: it has died" in said.stdout, said
+    job.until(lambda: not any(h.kind == "mig-guardian" for h in helpers(lab)), "its fd holders are gone")
+    job.runs_once("n2")
+    job.end()
+
+
 def test_who_leads_the_session_of_its_terminal(lab: LabUnderTest) -> None:
     """The guest gets a SIGHUP then, which is not its user's."""
     shell = lab.pty(HOME, ["bash", "--norc", "-i"])

@@ -166,6 +166,8 @@ class Cell:
                 case c.Init(pid=pid):
                     os.waitpid(self._child, 0)
                     self.init_pid = self._child = pid
+                case c.Terminal() | c.Worker() | c.Done() | c.Pivoted() if not self.init_pid:  # init goes on if its creator was killed
+                    raise _failure(None, "prepare")
                 case c.Terminal(id=number):
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):

@@ -17,6 +17,7 @@ from typing import Any
 from mig import spawn, timeouts, wire
 from mig.errors import MigError
 from mig.kernel import libc, procfs
+from mig.kernel.ready import readable
 from mig.messages import pager
 from mig.messages.message import Message, read
 from mig.messages.migration import MemorySource
@@ -75,6 +76,7 @@ class PagerLink:
     def wait_until_connected(self) -> None:
         """Block until the pager is connected. On failure, close it and raise :class:`MigError`; a full dump is still possible."""
         try:
+            self._await_answer()
             self._connected(wire.recv(self._sock))
         except (OSError, EOFError) as e:
             self.close()
@@ -84,9 +86,24 @@ class PagerLink:
             raise
         self._sock.setblocking(False)
 
+    def _await_answer(self) -> None:
+        """Wait for the pager's first message. Its fd holders keep the socket open, so there is no EOF if it dies after starting one."""
+        pidfd = os.pidfd_open(self._process.pid)
+        try:
+            if not readable(self._sock.fileno(), pidfd, seconds=timeouts.PAGER()):
+                raise TimeoutError("timed out")
+        finally:
+            os.close(pidfd)
+        if not readable(self._sock, seconds=0):
+            for pid in _holders(*self._far):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            raise EOFError("it has died")
+
     def _spawn(self) -> None:
         self._sock, theirs = socket.socketpair()
         with theirs:
+            self._far = theirs.fileno(), f"socket:[{os.fstat(theirs.fileno()).st_ino}]"
             self._process = spawn.start("mig.memory.pager_main", str(theirs.fileno()), fds=[theirs.fileno()])
 
     async def _send(self, m: Message) -> None:
@@ -256,6 +273,16 @@ def _end(guardians: list[int]) -> None:
         with contextlib.suppress(ProcessLookupError):
             if procfs.comm(pid) == "mig-guardian":
                 os.kill(pid, signal.SIGKILL)
+
+
+def _holders(fd: int, target: str) -> list[int]:
+    """Return the processes whose descriptor ``fd`` links to ``target``: the fd holders of a pager that has not reported them."""
+    found = []
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):  # it has no such descriptor, or has exited
+            if os.readlink(f"/proc/{pid}/fd/{fd}") == target:
+                found.append(int(pid))
+    return found
 
 
 def _userfaultfds(guardian: int) -> list[int]:

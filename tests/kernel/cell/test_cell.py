@@ -352,6 +352,18 @@ def test_a_cell_that_cannot_be_made_says_what_failed_and_leaves_nothing(within: 
     within(test)
 
 
+def test_the_creator_dies_before_it_has_reported_init(within: Callable[[Test], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Init lives on, and keeps the connection to the keeper open."""
+
+    async def test(it: Lab) -> None:
+        it.home.by_pipes()
+        with pytest.raises(MigError, match="the cell exited unexpectedly"):
+            await it.prepare()
+
+    monkeypatch.setenv("KILL_CREATOR", "1")
+    within(test)
+
+
 def test_the_cell_ends_with_its_keeper(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes("children")

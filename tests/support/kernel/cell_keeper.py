@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from mig import wire
+from mig.cell.namespaces import init
 from mig.cell.namespaces.cell import Cell, Continued, Exited, Stopped
+from mig.cell.namespaces.parent import send_packet
 from mig.cell.namespaces.spec import CellSpec, GuestEnd
 from mig.errors import MigError
 from mig.kernel import libc
@@ -128,6 +130,8 @@ async def serve(sock: socket.socket, cell: Cell) -> None:
 def main() -> None:
     """Serve one cell."""
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    if "KILL_CREATOR" in os.environ:
+        init.send_packet = lambda sock, m, *fds: os.kill(os.getpid(), signal.SIGKILL) if m.op == "init" else send_packet(sock, m, *fds)
     sock = socket.socket(fileno=int(sys.argv[1]))
     try:
         cell = start(sock, wire.unpack(sock.recv(1 << 20)))
