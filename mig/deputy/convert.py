@@ -271,9 +271,13 @@ class Conversion:
     def _wait_for_hello(self, sock: socket.socket) -> None:
         """Keep the traced deputy running through any SIGSTOP and SIGCONT, until ``sock`` is readable or the timeout."""
         starvation, deadline = Starvation(self.pid), time.monotonic() + timeouts.DEPUTY()
-        while not ready.readable(sock, seconds=0.005):
+        eager_until = 0.0
+        while not ready.readable(sock, seconds=0 if time.monotonic() < eager_until else 0.005):
             if procfs.state(self.pid) == "t":
                 self.leader.cont(passed_on(self.leader.wait()))
+                eager_until = time.monotonic() + 0.05  # a SIGCONT during a stop causes the next one, before the deputy has run at all
+            elif time.monotonic() < eager_until:
+                time.sleep(0.00005)
             if time.monotonic() > deadline:
                 if not starvation.lasts():
                     return
