@@ -32,7 +32,7 @@ from mig.messages import home
 from mig.messages.children import Origin
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart, KeepersRequest
-from mig.migration.machine import Source
+from mig.migration.machine import Source, State
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
 from mig.os_errors import failure
@@ -436,8 +436,10 @@ class RunningKeeper(DestinationKeeper):
                     raise
 
     async def _end_without_files(self) -> None:
-        if self._moving is not None:
-            self._moving.cancel("home's files cannot be reached any more")
+        if (move := self._moving) is not None:
+            move.cancel("home's files cannot be reached any more")
+            while move.machine.state is State.COMMITTED:  # a split: the part needs only its GO to live on
+                await asyncio.sleep(0.01)
         else:  # an agent that ends the guest stops the file server too, and its order comes before this answer
             with contextlib.suppress(TimeoutError):
                 await wait_for(self.agent.ask(home.AskClocks(), home.Clocks), timeouts.NOTICED())

@@ -11,6 +11,7 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults, nothing_left
+from tests.support.faults.helpers import only
 from tests.support.lab.helpers import Servant, Shell, migrate, node_of, where
 from tests.support.lab.split import child, parent, wait_until_listed
 
@@ -255,3 +256,29 @@ def test_a_guest_does_not_move_during_an_inspection_that_home_has_given_up(lab: 
         s.move("n3")
         assert s.ask(f"os.kill({first}, 9), wait({first})") == (None, "status -9")
         ends(lab, s, second)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("node", "point"), [("n2", "after_commit"), ("n3", "before_running"), ("n2", "before_replaced"), ("", "")])
+def test_the_death_of_the_guest_s_file_server_spares_a_part_after_its_commit(
+    lab: LabUnderTest, faults: Faults, node: str, point: str
+) -> None:
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, COUNTER)
+        s.do(f"tell({pid}, 'signal.pause()')")
+        server = only(lab, "n1", "mig.agent.fileserver")
+        if point:
+            faults.set(node, point, "hang")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait(node, point) if point else moved.result()
+        os.kill(server, signal.SIGKILL)
+        lab.wait_for(lambda: "n2" not in copies(lab), "the original is killed")
+        if point:
+            faults.clear(node, point)
+        assert s.wait() == 128 + signal.SIGKILL
+        assert moved.result().returncode == 0, moved.result().stderr
+        lab.wait_for(lambda: not where(lab, s.pid), "the parent's agent has exited")
+        migrate(lab, pid, "home")
+        lab.wait_for(lambda: copies(lab) == ["n1"], "the part lives on")
+        lab.signal("n1", pid, signal.SIGTERM)
+    nothing_left(lab)

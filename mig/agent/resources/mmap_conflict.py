@@ -164,6 +164,12 @@ class ConflictResolver:
             return not self._guest.life.is_busy and await wait_for(self._ask(question), timeouts.FACTS())
         return False
 
+    async def is_cell_dying(self) -> bool:
+        """Return whether the guest's cell on a host is being killed. False if its keeper does not answer, as an older one."""
+        with contextlib.suppress(TimeoutError):
+            return self._can_ask and await wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
+        return False
+
     async def recall(self, reason: str) -> None:
         """Bring the running guest home, and retry until it is there."""
         await self._wait_for_move()

@@ -356,6 +356,9 @@ class Parts:
         tasks = [*map(self._guest.tasks.spawn, (self._repeat(s, relay), self._cancel_death_signal(s, relay), self._watch_parent(s)))]
         try:
             await relay.run()
+            if not (relay.has_ended or relay.has_group_survived) and await self._resources.conflicts.is_cell_dying():
+                with contextlib.suppress(TimeoutError):  # the link may close before the keeper reports the loss
+                    await wait_for(self._guest.until(lambda life: life.state is not State.ACTIVE), timeouts.GO())
         finally:
             for task in tasks:
                 task.cancel()

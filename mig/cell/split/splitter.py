@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
 import time
@@ -17,7 +18,7 @@ from mig.faults import Fault, reach
 from mig.messages import home
 from mig.messages.split import AskPart, Part
 from mig.migration.machine import Outcome
-from mig.migration.runner import Runner, as_error
+from mig.migration.runner import Result, Runner, as_error
 from mig.os_errors import explain_exception
 
 log = logging.getLogger(__name__)
@@ -57,11 +58,25 @@ class Splitter:
         if survey is None or survey.pid != order.part:
             raise CannotMove(f"process {order.part} was not inspected")
         timeouts.adopt_peer_factor(order.to.patience)
-        name, node, began = f"{survey.facts.comm} ({survey.pid})", self._keeper.node.name, time.monotonic()
+        name, began = f"{survey.facts.comm} ({survey.pid})", time.monotonic()
         source = SplitSource(survey, order, self._connect)
         started(runner := Runner(source, list(PLAN), progress=progress, doubt=doubt))
         result = await runner.run(order.timeout, stretch=order.stretch)
-        has_arrived = result.outcome is Outcome.ARRIVED
+        try:
+            outcome = await self._conclude(source, result, name, began)
+        except Exception:
+            await self._spare_part(result)
+            raise
+        await self._spare_part(result)
+        return outcome
+
+    async def _spare_part(self, result: Result) -> None:
+        """Never return if the part has arrived and the guest is lost. A failure report would kill the part, which outlives that loss."""
+        if result.outcome is Outcome.ARRIVED and self._keeper.prepared.cell.is_dying():
+            await asyncio.Future()  # the keeper cancels its tasks when it has reported the loss
+
+    async def _conclude(self, source: SplitSource, result: Result, name: str, began: float) -> home.Moved:
+        has_arrived, node, to = result.outcome is Outcome.ARRIVED, self._keeper.node.name, source.dest.node.name
         try:
             await source.settled(result.outcome)
         except Exception as e:  # the outcome stands
@@ -72,6 +87,6 @@ class Splitter:
         finally:
             await source.close()
         if not has_arrived:
-            return home.Moved(ok=False, error=as_error(result, f"{name} could not be moved to {order.to.name}", node).to_wire())
-        log.info("%s was split off to %s in %.2f s", name, order.to.name, time.monotonic() - began)
+            return home.Moved(ok=False, error=as_error(result, f"{name} could not be moved to {to}", node).to_wire())
+        log.info("%s was split off to %s in %.2f s", name, to, time.monotonic() - began)
         return home.Moved(ok=True, result={**result.times(), **source.moved()})
