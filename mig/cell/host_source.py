@@ -20,6 +20,7 @@ from mig import logs, timeouts
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
+from mig.cell.late_stops import LateStops
 from mig.cell.older_home import OlderHome
 from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.network import CellNetwork
@@ -186,6 +187,7 @@ class HostSource(SourceBase):
         saved.
         """
         self._knows = False
+        self._stops: LateStops | None = None
         self._counts_packets = bool(asked.counts_packets)
         self._overdue: asyncio.Future[home.Replaced] | None = None  # the answer to AskReplaced, if the move went on without it
 
@@ -263,6 +265,8 @@ class HostSource(SourceBase):
                     self.kept = (await self.keeper.ask_agent(home.KeepNames(names=self.names), home.NamesKept)).count
                 await self.ship(self.carried())
             case Step.RESTORE:
+                if self.guest.part is None:  # while the destination works; a part's originals are signalled through its reverse deputy
+                    self._stops = LateStops(self.img, self.guest.numbers())
                 await self.dest.ready()
             case Step.FILL:
                 await self.fill()
@@ -279,6 +283,10 @@ class HostSource(SourceBase):
             await older.print_early(self.dest.node.name)
         elif older.stderr.is_closing:
             await older.print_early()
+
+    def late_signals(self) -> list[tuple[int, int]]:
+        """Return the stops and continues that have bypassed home since the dump."""
+        return self._stops.signals() if self._stops is not None else []
 
     def carried(self) -> dict[int, bytes]:
         """Return the guest's unread input, and the notices that an older home has ignored."""

@@ -65,6 +65,7 @@ class KeeperBase:
         self._agent: AgentLink | None = None
         self.over = asyncio.Event()
         self._abort_requested = False
+        self._late_signals: list[tuple[int, int]] = []
         self.committed = False
         """Whether the guest has moved on."""
         self._tasks = Tasks(self._report_error)
@@ -131,9 +132,10 @@ class KeeperBase:
         if m.get("op") != due.op:
             self._abort_requested = m.get("op") == Abort.op
             raise MoveAborted(f"the source said {m.get('op')!r}")
-        if due is Go:
+        if isinstance(message := due.from_map(m), Go):
             reserve.release()
-        return due.from_map(m)
+            self._late_signals = message.signals or []
+        return message
 
     async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:
         """Reply to GO with the guest's host PID and the CPU time that the move cost this process and its ``helpers``."""

@@ -16,7 +16,7 @@ from functools import partial
 from mig import job_stderr, losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.agent.termination.exit_report import STDERR_LINGER_S
-from mig.cell import lease, older_home, survivors, wall_clock
+from mig.cell import late_stops, lease, older_home, survivors, wall_clock
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
@@ -71,6 +71,8 @@ class RunningKeeper(DestinationKeeper):
         if self.home.id == self.node.id:
             self._tasks.spawn(self._record_direct_signals())
         await super()._receive_guest()
+        if self._late_signals:
+            late_stops.deliver(self._late_signals, self.guest.numbers())
         self._has_arrived.set()
 
     async def _record_direct_signals(self) -> None:

@@ -350,6 +350,8 @@ class Go(Message, op="go", by="the source", answered=(Running,)):
 
     unconfirmed: list[str] | None = None
     """Present if home has not answered ``replaced`` in time: the open files that had been replaced before the move."""
+    signals: list[tuple[int, int]] | None = None
+    """PID and signal of each SIGSTOP or SIGCONT that the original on a host has got since its dump.  An older node ignores them."""
 
 
 @record(frozen=True, kw_only=True)

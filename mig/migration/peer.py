@@ -222,7 +222,7 @@ class Destination:
             # no message is expected before GO, so a readable socket means EOF or an error report
             raise PeerError(f"{self.node.name} is gone")
 
-    async def go(self, unconfirmed: list[str] | None = None) -> Running:
+    async def go(self, unconfirmed: list[str] | None = None, signals: list[tuple[int, int]] | None = None) -> Running:
         """Send GO and wait for RUNNING. Raises if the reply is lost.
 
         The connection is then closed, so that a destination that never received GO sees EOF and drops its copy.
@@ -230,7 +230,7 @@ class Destination:
         assert self.sock is not None
         try:
             await reach(Fault.AFTER_COMMIT)
-            await wire.asend(self.sock, **Go(unconfirmed=unconfirmed).to_map())
+            await wire.asend(self.sock, **Go(unconfirmed=unconfirmed, signals=signals).to_map())
             m = await wire.arecv(self.sock)
             if m.get("op") == Failed.op:
                 raise self._failure(m)

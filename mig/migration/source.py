@@ -537,7 +537,11 @@ class SourceBase:
         """Send GO and wait for the destination's RUNNING."""
         if self.signals:
             await asyncio.to_thread(self.signals.take)
-        self.cpu_there = (await self.dest.go(self.unconfirmed)).cpu_ms / 1000
+        self.cpu_there = (await self.dest.go(self.unconfirmed, self.late_signals() or None)).cpu_ms / 1000
+
+    def late_signals(self) -> list[tuple[int, int]]:
+        """Return the signals for GO. By default there are none, because the original becomes a deputy, which forwards them."""
+        return []
 
     async def ask_destination(self) -> str:
         """Ask the destination's node for the outcome of this move."""

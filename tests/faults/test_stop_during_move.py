@@ -111,6 +111,29 @@ def test_a_job_with_threads_keeps_a_sigstop_from_after_its_dump(lab, job, faults
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("sig", ["SIGSTOP", "SIGCONT"])
+def test_a_signal_for_the_original_on_a_host_stops_or_continues_the_copy(lab, job, faults, sig):
+    job.move("n2")
+    job.runs_once("n2")
+    (original,) = job.copies()
+    if sig == "SIGCONT":
+        os.kill(original, signal.SIGSTOP)
+        job.until(lambda: is_stopped(lab, job.pid), "it is stopped")
+    faults.set("n2", "after_dump", "hang")
+    move = Background(job, "n3")
+    faults.wait("n2", "after_dump")
+    os.kill(original, signal.Signals[sig])
+    faults.clear("n2", "after_dump")
+    assert move.wait().returncode == 0
+    if sig == "SIGSTOP":
+        job.until(lambda: [procfs.state(p) for p in job.copies()] == ["T"] and is_stopped(lab, job.pid), "the copy is stopped")
+        lab.signal("n1", job.pid, signal.SIGCONT)
+    job.runs_once("n3")
+    job.until(lambda: not is_stopped(lab, job.pid), "home knows that it runs")
+    job.end()
+
+
+@pytest.mark.thorough
 def test_a_pending_sigtstp_and_another_signal_are_each_handled_once(lab, faults):
     with servant(lab) as s, ThreadPoolExecutor() as pool:
         s.do("import signal; got = []; [signal.signal(n, lambda n, _: got.append(n)) for n in (signal.SIGUSR1, signal.SIGTSTP)]")
