@@ -17,7 +17,8 @@ from collections.abc import Callable
 from mig import timeouts
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
-from mig.kernel import pidfd, procfs
+from mig.kernel import pidfd, procfs, syscalls
+from mig.kernel.ready import readable
 from mig.messages.children import Origin
 from mig.model import ProcessId
 from mig.tasks import wait_for
@@ -64,7 +65,7 @@ class DeputyLink:
         self._forked: asyncio.Future[int] | None = None
         self._stop_signal = 0
         """The signal of the last stop order, until the deputy is continued."""
-        self._is_resuming = False
+        self._has_resumed = False
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
@@ -102,9 +103,7 @@ class DeputyLink:
     def _signalled(self, s: link.Signal) -> None:
         if s.sig == signal.SIGCONT:
             self._send(link.continued_packet())
-            is_ours = self._is_resuming and s.pid in (os.getpid(), 0)  # 0: the deputy is in another PID namespace
-            self._is_resuming = False
-            if is_ours:
+            if self._has_resumed and s.code == link.SI_TKILL and s.pid in (os.getpid(), 0):  # 0: the deputy is in another PID namespace
                 if self._stop_signal:  # the guest has stopped again, and the deputy has ignored that order
                     self.stop(self._stop_signal)
                 return
@@ -194,8 +193,10 @@ class DeputyLink:
     def resume(self) -> None:
         """Undo :meth:`stop`, because the guest has continued without a SIGCONT through the deputy."""
         if self._stop_signal:
-            self._stop_signal, self._is_resuming = 0, True
-            self.kill(signal.SIGCONT)
+            self._stop_signal, self._has_resumed = 0, True
+            if not readable(self._pidfd, seconds=0):  # else its PID may be another's
+                # To the thread: pending for the process, it would absorb a SIGCONT that the guest needs.
+                syscalls.signal_thread(self.deputy.pid, signal.SIGCONT, self.deputy.pid)
 
     def close_descriptor(self, fd: int) -> None:
         """Make the deputy close a descriptor that the guest no longer holds."""

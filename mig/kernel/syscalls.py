@@ -120,9 +120,9 @@ def keep_capabilities(mask: int) -> None:
         _fail()
 
 
-def signal_thread(tid: int, sig: int) -> None:
-    """tgkill(2) within this process; a thread that has ended is no error."""
-    if _libc.syscall(c_long(NR_tgkill), c_long(os.getpid()), c_long(tid), c_long(sig)) < 0 and ctypes.get_errno() != errno.ESRCH:
+def signal_thread(tid: int, sig: int, pid: int = 0) -> None:
+    """tgkill(2) within process ``pid``, by default this one; a thread that has ended is no error."""
+    if _libc.syscall(c_long(NR_tgkill), c_long(pid or os.getpid()), c_long(tid), c_long(sig)) < 0 and ctypes.get_errno() != errno.ESRCH:
         _fail()
 
 

@@ -118,23 +118,6 @@ def test_it_keeps_its_identity_and_ends_as_told(start: Start, how: str) -> None:
         assert ended(t.process) == 7
 
 
-def test_it_starts_while_it_is_continued_again_and_again(start: Start) -> None:
-    """As under cpulimit(1). Each SIGCONT stops a tracee, even one that comes during the previous stop."""
-    for _ in range(3):
-        t = start(SLEEPER)
-        flood = f"import os, time\nfor _ in range(20000): os.kill({t.pid}, {signal.SIGCONT:d}); os.write(1, b'.'); time.sleep(0.0005)"
-        with subprocess.Popen([sys.executable, "-Sc", flood], stdout=subprocess.PIPE) as sender:
-            try:
-                assert sender.stdout is not None and sender.stdout.read(1)
-                deputy = t.convert()
-                assert sender.poll() is None, "the conversion has waited for the end of the signals"
-            finally:
-                sender.kill()
-        with agent(deputy) as a:
-            a.exit(7 << 8)
-            assert ended(t.process) == 7
-
-
 @pytest.mark.parametrize("sig", [signal.SIGTERM, signal.SIGKILL, signal.SIGINT, signal.SIGSEGV, signal.SIGABRT, signal.SIGPIPE, 40])
 def test_it_dies_of_the_guest_s_signal_without_a_core(start: Start, sig: int, tmp_path: Path) -> None:
     t = start(SLEEPER, cwd=tmp_path)

@@ -1,0 +1,59 @@
+"""A deputy whose job is stopped and continued in quick succession."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+
+from mig.agent.deputy_link import DeputyLink
+from mig.deputy import link
+from mig.kernel import procfs
+from tests.support.kernel.deputy_lab import SLEEPER, Start, agent, built, ended, start
+from tests.support.waiting import until
+
+__all__ = ["built", "start"]
+
+
+def test_it_starts_while_it_is_continued_again_and_again(start: Start) -> None:
+    """As under cpulimit(1). Each SIGCONT stops a tracee, even one that comes during the previous stop."""
+    for _ in range(3):
+        t = start(SLEEPER)
+        flood = f"import os, time\nfor _ in range(20000): os.kill({t.pid}, {signal.SIGCONT:d}); os.write(1, b'.'); time.sleep(0.0005)"
+        with subprocess.Popen([sys.executable, "-Sc", flood], stdout=subprocess.PIPE) as sender:
+            try:
+                assert sender.stdout is not None and sender.stdout.read(1)
+                deputy = t.convert()
+                assert sender.poll() is None, "the conversion has waited for the end of the signals"
+            finally:
+                sender.kill()
+        with agent(deputy) as a:
+            a.exit(7 << 8)
+            assert ended(t.process) == 7
+
+
+def test_a_sigcont_does_not_merge_with_the_agent_s_own(start: Start) -> None:
+    """The guest has stopped again, and would stay so. The freezer stands in for the deputy's wait for a CPU."""
+    target, forwarded = start(SLEEPER), list[link.Signal]()
+    converted = target.convert()
+
+    async def test() -> None:
+        deputy = DeputyLink(converted, forwarded.append, lambda: None)
+        try:
+            deputy.stop(signal.SIGSTOP)
+            until(lambda: procfs.state(target.pid) == "T", "it is stopped")
+            target.group.freeze()
+            deputy.resume()
+            subprocess.run(["sh", "-c", f"kill -CONT {target.pid}"], check=True)
+            os.kill(target.pid, signal.SIGRTMIN)
+            target.group.thaw()
+            until(lambda: deputy.drain() or any(s.sig == signal.SIGRTMIN for s in forwarded), "all signals are reported")
+            deputy.end(0)
+        finally:
+            deputy.close()
+
+    asyncio.run(test())
+    assert [s.sig for s in forwarded] == [signal.SIGCONT, signal.SIGRTMIN]
+    assert ended(target.process) == 0
