@@ -7,10 +7,15 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
+from types import SimpleNamespace
 
+from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.deputy_link import DeputyLink
+from mig.agent.signals import SignalForwarder
 from mig.deputy import link
 from mig.kernel import procfs
+from mig.messages import home
 from tests.support.kernel.deputy_lab import SLEEPER, Start, agent, built, ended, start
 from tests.support.waiting import until
 
@@ -57,3 +62,33 @@ def test_a_sigcont_does_not_merge_with_the_agent_s_own(start: Start) -> None:
     asyncio.run(test())
     assert [s.sig for s in forwarded] == [signal.SIGCONT, signal.SIGRTMIN]
     assert ended(target.process) == 0
+
+
+def test_a_stop_order_that_has_discarded_the_agent_s_sigcont_is_no_sigstop(start: Start) -> None:
+    """Forwarded as one, it would stop a running job for good. A SIGSTOP in the freezer stands in for the deputy's late kill(2)."""
+    target, sent = start(SLEEPER), list[home.Signal]()
+    converted = target.convert()
+
+    async def test() -> None:
+        handle = DeputyHandle(target.pid, lambda s: None, lambda: None, lambda m: None, lambda: None)
+        handle.adopt(converted)
+        running = SimpleNamespace(life=SimpleNamespace(word="running", is_dumping=False))
+        handle.stop(signal.SIGSTOP)
+        until(handle.is_stopped, "it is stopped")
+        target.group.freeze()
+        handle.resume()
+        os.kill(target.pid, signal.SIGSTOP)
+        target.group.thaw()
+        until(handle.is_stopped, "it is stopped again")
+        watch = asyncio.ensure_future(SignalForwarder(running, sent.append, handle, None).watch_sigstop())
+        try:
+            await asyncio.to_thread(until, lambda: sent or "poll" in Path(f"/proc/{target.pid}/wchan").read_text(), "it is idle")
+            assert not sent
+            os.kill(target.pid, signal.SIGSTOP)
+            await asyncio.to_thread(until, lambda: sent, "a real SIGSTOP is forwarded")
+        finally:
+            watch.cancel()
+            await asyncio.wait([watch])
+            handle.close()
+
+    asyncio.run(test())
