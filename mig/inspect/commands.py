@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from itertools import pairwise, takewhile
+from itertools import dropwhile, pairwise, takewhile
 
-_ONE_FILE_SYSTEM = {"-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem"}
-_SHORT_X = {"cp", "du", "rsync", "tree", "ncdu", "restic", "borg"}
-"""Programs whose ``-x`` means ``--one-file-system``."""
+_ONE_FILE_SYSTEM = {
+    "-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem", "--one-device", "--exclude-other-filesystems",
+    "--cross-fs=no",
+}  # fmt: skip
+_OWN_SPELLING: dict[str, tuple[str, ...]] = {
+    **dict.fromkeys(("cp", "du", "rsync", "tree", "ncdu", "restic", "borg", "rclone"), ("x",)),
+    **dict.fromkeys(("fd", "fdfind"), ("", "--mount")), "find": ("", "-mount"), "pax": ("X",),
+}  # fmt: skip
+"""The short and long options that mean ``--one-file-system`` only to these programs."""
 _ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs", "bsdtar", "ncdu", "fdupes", "jdupes", "rdfind", "hardlink", "restic"}
 """Programs that always identify hard links, or the directories that they return to, by device and inode."""
 _WITH_OPTION = {
@@ -21,11 +27,9 @@ _WITH_OPTION = {
 def stays_on_one_filesystem(argv: Sequence[str]) -> bool:
     """Whether the program was told not to cross mount points."""
     name, options = _parse(argv)
-    return (
-        any(o in _ONE_FILE_SYSTEM or (o.startswith("--one-f") and "--one-file-system".startswith(o)) for o in options)
-        or (name == "find" and "-mount" in options)
-        or (name in _SHORT_X and _has(options, "x"))
-    )
+    if name in _OWN_SPELLING and _has(options, *_OWN_SPELLING[name]):
+        return True
+    return any(o in _ONE_FILE_SYSTEM or (o.startswith("--one-f") and "--one-file-system".startswith(o)) for o in options)
 
 
 def compares_devices(argv: Sequence[str]) -> bool:
@@ -43,6 +47,8 @@ def operands(argv: Sequence[str]) -> list[str]:
 
 
 def _parse(argv: Sequence[str]) -> tuple[str, list[str]]:
+    if argv and os.path.basename(argv[0]).startswith("python"):  # the program is its script or module
+        argv = list(dropwhile(lambda a: a.startswith("-") and a not in ("-", "-c"), argv[1:]))
     options = [a for a in takewhile(lambda a: a != "--", argv[1:]) if a.startswith("-")]
     return os.path.basename(argv[0]) if argv else "", options
 
