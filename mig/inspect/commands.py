@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from itertools import dropwhile, pairwise, takewhile
 
 _ONE_FILE_SYSTEM = {
-    "-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem", "--one-device", "--exclude-other-filesystems",
-    "--cross-fs=no",
+    "-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem", "--exclude-other-filesystems", "--cross-fs=no",
 }  # fmt: skip
 _OWN_SPELLING: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("cp", "du", "rsync", "tree", "ncdu", "restic", "borg", "rclone"), ("x",)),
-    **dict.fromkeys(("fd", "fdfind"), ("", "--mount")), "find": ("", "-mount"), "pax": ("X",),
+    **dict.fromkeys(("fd", "fdfind"), ("", "--mount")), "find": ("", "-mount"), "pax": ("X",), "ag": ("", "--one-device"),
 }  # fmt: skip
 """The short and long options that mean ``--one-file-system`` only to these programs."""
 _ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs", "bsdtar", "ncdu", "fdupes", "jdupes", "rdfind", "hardlink", "restic"}

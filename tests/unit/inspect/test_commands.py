@@ -26,6 +26,7 @@ from mig.inspect import commands
         ("fdfind --mount name", True, True),
         ("ag --one-device word", True, True),
         ("clamscan -r --cross-fs=no /", True, True),
+        ("python3 train.py --one-device", False, False),
         ("python3 -x /usr/bin/borg create repo::a /", False, False),
         ("python3 -m pytest -x", False, False),
         ("python3 job.py du -x", False, False),
