@@ -183,6 +183,12 @@ class CallWarnings:
         leases = f"cmd == {fcntl.F_SETLEASE} || cmd == {fcntl.F_NOTIFY}"
         self._add(partial(Counter, "syscalls/sys_enter_fcntl", leases, cgroup=str(cgroup)), f"{what}; {_AT_HOME}")
 
+    def watch_mount_tools(self, cgroup: Path) -> None:
+        """Detect the tools by which scripts test for a mount point. Opens of the mount table would not do: runtimes read it routinely."""
+        tools = 'comm == "mountpoint" || comm == "findmnt"'
+        what = f"it has run mountpoint or findmnt on {self._node}, where they do not see home's mount points"
+        self._add(partial(Counter, "syscalls/sys_enter_exit_group", tools, cgroup=str(cgroup)), f"{what}; {_AT_HOME}")
+
     def _add(self, make: Callable[[], _Detector], warning: str) -> None:
         try:
             self._detectors.append((make(), warning))

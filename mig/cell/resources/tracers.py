@@ -59,6 +59,7 @@ class Tracers:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
             self._calls.watch_files(cgroup, prepared.device)
+            self._calls.watch_mount_tools(cgroup)
             try:
                 self.binds = BindCalls(cgroup)
             except OSError as e:
