@@ -162,9 +162,11 @@ class DirectoryWatcher:
 
     def _process_pending(self, watcher: inotify.Watcher) -> bool:
         """Return whether there were events.  Needs the lock."""
-        postponed, self._postponed = self._postponed, []
-        if postponed:
-            self._process(postponed)
+        if self._postponed:
+            try:
+                self._process(self._postponed)
+            finally:  # only now, because is_caught_up may have tested the lock before it was taken
+                self._postponed = []
         for _ in range(reads := watcher.pending()):
             self._set_dirty()
             self._process(watcher.read())

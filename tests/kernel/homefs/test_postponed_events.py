@@ -1,5 +1,6 @@
 """Which inotify events the reply to a request that makes or removes a name may overtake."""
 
+import contextlib
 import os
 import select
 
@@ -68,3 +69,15 @@ def test_a_change_of_a_name_or_directory_is_not_overtaken(watched, tmp_path, cha
 def test_a_missing_event_is_no_proof(watched):
     watcher, _, own = watched
     assert not watcher.postpone(own)
+
+
+def test_another_thread_is_not_caught_up_while_they_are_processed(watched, tmp_path, monkeypatch):
+    """That thread has found the lock free just before it was taken."""
+    watcher, _, _ = watched
+    (tmp_path / "old").write_text("x")
+    assert watcher.postpone()
+    seen = []
+    watcher._lock = type("JustTaken", (contextlib.nullcontext,), {"locked": lambda _: False})()
+    monkeypatch.setattr(Recorder, "stale", lambda *_, **__: seen.append(watcher.is_caught_up()) or [])
+    watcher.catch_up()
+    assert seen == [False] and watcher.is_caught_up()
