@@ -5,6 +5,9 @@
  * (mig/homefs/nodes.py). They are valid until their timeout, an invalidation, or a request that may change them. behind.c asks for them only
  * while no other request is outstanding.
  *
+ * Those of installed software also outlast the end of an epoch (behind.c), like the kernel's own, and so serve the mount's next guest. They
+ * come with the file's first READ. Further ones keep them, because under relatime those leave the atime alone.
+ *
  * Only the reply to an UNLINK or RENAME tells which files that has changed (mig/homefs/coherence/lost_names.py). Until then, none is answered.
  */
 #include "relay.h"
@@ -14,12 +17,12 @@
 #include <string.h>
 #include <sys/stat.h>
 
-enum { SLOTS = 1024 };
+enum { SLOTS = 4096 };
 
 static struct slot {
 	uint64_t node, unique; /* unique: of the request whose reply may bring them; 0 once it has */
 	uint64_t serial;
-	uint32_t generation;
+	uint32_t generation, epoch;
 	long sent_at;
 	struct fuse_attr_out out;
 } slots[SLOTS], unnamed; /* the latter is for an UNLINK or RENAME, until its reply names the node */
@@ -37,9 +40,21 @@ static void drop(uint64_t node)
 		slots[node % SLOTS].node = 0;
 }
 
-void attributes_forget(const struct fuse_in_header *in, uint64_t first)
+int attributes_are_lasting(uint64_t node, uint32_t generation)
+{
+	const struct slot *s = &slots[node % SLOTS];
+	if (s->node != node || s->unique || s->generation != generation || !S_ISREG(s->out.attr.mode) || s->serial <= files_dropped)
+		return 0;
+	return s->sent_at + (uint16_t)s->out.attr_valid * 1000L > now_ms() + MISSING_MS; /* only installed software has such a timeout */
+}
+
+void attributes_forget(const struct fuse_in_header *in, uint64_t first, uint32_t generation)
 {
 	switch (in->opcode) {
+	case FUSE_READ: case FUSE_FORGET: /* the latter may be for an unused prefetch; home never reuses a node */
+		if (attributes_are_lasting(in->nodeid, generation))
+			return;
+		break;
 	case FUSE_LOOKUP: case FUSE_ACCESS: case FUSE_OPENDIR: case FUSE_RELEASE: case FUSE_RELEASEDIR: case FUSE_FLUSH: case FUSE_STATFS:
 	case FUSE_GETXATTR: case FUSE_LISTXATTR: case FUSE_GETLK: case FUSE_SETLK: case FUSE_SETLKW:
 		return;
@@ -60,13 +75,13 @@ void attributes_forget(const struct fuse_in_header *in, uint64_t first)
 	unnamed.unique = 0;
 }
 
-int attributes_await(const struct fuse_in_header *in, uint32_t generation, int is_alone, int is_wanted)
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, uint32_t epoch, int is_alone, int is_wanted)
 {
 	int is_own = is_wanted || in->opcode == FUSE_OPEN || in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
 	losing += takes_name(in->opcode);
-	if (!in->uid || !is_alone || (!is_own && !takes_name(in->opcode)))
+	if (!in->uid || !is_alone || (!is_own && !takes_name(in->opcode)) || attributes_are_lasting(in->nodeid, generation))
 		return 0;
-	*(is_own ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, .sent_at = now_ms()};
+	*(is_own ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, epoch, .sent_at = now_ms()};
 	return 1;
 }
 
@@ -106,17 +121,19 @@ size_t attributes_take_lost(const struct cache *k, uint32_t opcode, uint64_t uni
 	memcpy(&m, message, sizeof m);
 	drop(m.node);
 	drop(m.replaced);
-	uint32_t generation = cache_invalidations(k, m.node) + epoch;
+	uint32_t generation = cache_invalidations(k, m.node);
 	if (unnamed.unique == unique && S_ISREG(m.out.attr.mode) && invalidations == cache_all_invalidations(k))
-		slots[m.node % SLOTS] = (struct slot){m.node, 0, unnamed.serial, generation, unnamed.sent_at, m.out};
+		slots[m.node % SLOTS] = (struct slot){m.node, 0, unnamed.serial, generation, epoch, unnamed.sent_at, m.out};
 	return cut(message, sizeof m.head);
 }
 
-int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation)
+int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation, uint32_t epoch)
 {
 	const struct slot *s = &slots[in->nodeid % SLOTS];
 	struct fuse_attr_out out = s->out;
 	if (s->node != in->nodeid || s->unique || s->generation != generation || losing)
+		return 0;
+	if (s->epoch != epoch && !attributes_are_lasting(in->nodeid, generation))
 		return 0;
 	if (s->serial <= (S_ISDIR(out.attr.mode) ? directories_dropped : files_dropped))
 		return 0;

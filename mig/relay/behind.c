@@ -183,7 +183,7 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	case FUSE_GETATTR:
 		if (in->uid && b->get.getattr_flags & FUSE_GETATTR_FH && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
 			return 1;
-		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid) + epoch);
+		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid), epoch);
 	case FUSE_READDIR: case FUSE_READDIRPLUS:
 		return in->uid && early_readdir_answer(c, in, &b->read, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
@@ -259,7 +259,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	if (wants_names)
 		fuse_add_flag(message, WANTS_NAMES);
 	int commits = in->opcode == FUSE_FSYNC && was_locked[in->nodeid % NODES]; /* a database's next transaction begins with a stat or read */
-	if (attributes_await(in, r->wanted.generation + epoch, !is_busy(NULL), wants_names || commits))
+	if (attributes_await(in, r->wanted.generation, epoch, !is_busy(NULL), wants_names || commits))
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
@@ -311,7 +311,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
 	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags) && in.opcode != FUSE_COPY_FILE_RANGE) /* that was refused */
-		attributes_forget(&in, b.handle);
+		attributes_forget(&in, b.handle, cache_invalidations(mount, in.nodeid));
 	if (is_answered) {
 		queue_flush_if_full();
 		return 0;
@@ -321,7 +321,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	epoch += revokes_all(&in, &b);
 	if (!(n = cache_request(c, message, n)))
 		return 0;
-	attributes_forget(&in, b.handle);
+	attributes_forget(&in, b.handle, cache_invalidations(mount, in.nodeid));
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!has_pins && postpone(c, &in, &b, message))
 		return 0;

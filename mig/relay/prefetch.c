@@ -201,7 +201,8 @@ static int is_wanted(const struct conn *c, const struct step *s, long now)
 {
 	if (s->slot)
 		return s->slot->entry.nodeid && s->slot->generation != generation(c, s);
-	if (!s->is_repeatable || (s->child && s->reads != reads[s->child % NODES]))
+	int was_read = s->child && s->reads != reads[s->child % NODES];
+	if (!s->is_repeatable || (was_read && !attributes_are_lasting(s->child, cache_invalidations(c->cache, s->child))))
 		return s->is_repeatable;
 	if (s->child && s->cached_until > now + SOON_MS && s->invalidations == invalidations(c, s))
 		return 0;

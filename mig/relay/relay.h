@@ -119,12 +119,13 @@ size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes
 /* attributes.c; generation: changes when what is cached of the node is revoked */
 struct cache;
 struct fuse_in_header;
-int attributes_await(const struct fuse_in_header *in, uint32_t generation, int is_alone, int is_wanted); /* it goes home; 1: ask for them */
+int attributes_await(const struct fuse_in_header *in, uint32_t generation, uint32_t epoch, int is_alone, int is_wanted); /* it goes home; 1: ask for them */
 size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n); /* removes them; returns the new length */
 /* Likewise for the reply to any request, if that is an UNLINK or RENAME. invalidations, epoch: when it was sent. */
 size_t attributes_take_lost(const struct cache *k, uint32_t opcode, uint64_t unique, uint32_t invalidations, uint32_t epoch, unsigned char *message, size_t n);
-int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation); /* 0: home must answer this GETATTR */
-void attributes_forget(const struct fuse_in_header *in, uint64_t first);     /* home executes it; first: the first bytes of its body */
+int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation, uint32_t epoch); /* 0: home must answer this GETATTR */
+void attributes_forget(const struct fuse_in_header *in, uint64_t first, uint32_t generation); /* home executes it; first: the first bytes of its body */
+int attributes_are_lasting(uint64_t node, uint32_t generation); /* it has those of this file of installed software, for some seconds more */
 
 /* early_readdir.c; generation: as above. flags: the first word of the request's body */
 struct fuse_read_in;

@@ -195,7 +195,7 @@ class HostCacheLayer:
             r.unique |= p.CACHEABLE
         if r.cache & p.HAS_CACHE and self._policy.names and not is_untouched and (isinstance(reply, Deferred) or self._lags()):
             r.unique |= p.DROP_ALL
-        elif r.cache & p.WANTS_ATTRIBUTES and isinstance(reply, int) and self._is_at_end(r, reply):
+        elif r.cache & p.WANTS_ATTRIBUTES and isinstance(reply, int) and self._precedes_stat(r, reply):
             attributes = self._o.nodes.attributes_ahead(r.node)
             if attributes and not self._lags():
                 r.data[reply : reply + len(attributes)] = attributes
@@ -211,9 +211,10 @@ class HostCacheLayer:
             return attributes
         return reply
 
-    def _is_at_end(self, r: Request, n: int) -> bool:
-        """Return whether a READ of ``n`` bytes has reached the end of its file, and left room in the buffer."""
-        return n <= p.MAX_WRITE // 2 and p.READ_IN.unpack_from(r.body)[1] + n >= self._o.nodes.get(r.node).host_size
+    def _precedes_stat(self, r: Request, n: int) -> bool:
+        """Return whether a READ of ``n`` bytes is of installed software or has reached the end of its file, and left room in the buffer."""
+        node = self._o.nodes.get(r.node)
+        return n <= p.MAX_WRITE // 2 and (node.is_installed or p.READ_IN.unpack_from(r.body)[1] + n >= node.host_size)
 
     def _with_attributes(self, r: Request, reply: bytes) -> bytes:
         """Attach the attributes of the node to a ``reply`` after which the host's kernel lacks some of them, if the relay wants them."""
@@ -305,17 +306,26 @@ class HostCacheLayer:
             return reply
         if not r.cache & p.WOULD_CACHE:  # the relay would cache only opens for reading; stdio calls fstat before its first write
             return self._with_attributes(r, reply) if self._o.nodes.get(r.node).dropped else reply
-        handle, flags, _ = p.OPEN_OUT.unpack(reply)
-        if not flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
-            contents = self._contents(self._o.handles.file(handle))
-            return self._with_attributes(r, reply + contents) if contents else reply
-        # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.  The kernel flushes no program.
+        (handle, flags, _), node = p.OPEN_OUT.unpack(reply), self._o.nodes.get(r.node)
+        f = self._o.handles.file(handle)
+        if flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
+            self._allow_repeats(r, f, flags)
+            return reply
+        # Installed software is likely to be opened again.  A host that has never read it has no old pages to drop.
+        if node.is_installed and not node.read and self._allow_repeats(r, f, flags | p.FOPEN_KEEP_CACHE):
+            reply = p.OPEN_OUT.pack(handle, flags | p.FOPEN_KEEP_CACHE, 0)
+        return self._with_attributes(r, reply + contents) if (contents := self._contents(f)) else reply
+
+    def _allow_repeats(self, r: Request, f: OpenFile, flags: int) -> bool:
+        """Mark the open of a code file or program as cacheable, if possible.  ``flags`` are those of its reply."""
         wanted, _ = p.OPEN_IN.unpack_from(r.body)
-        if wanted & p.FMODE_EXEC and self._sharing.is_watched((f := self._o.handles.file(handle)).key) and is_binary(f.fd):
-            return reply  # home can deny writes to a program only while it has it open
-        if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE:
-            r.unique |= self._marks_of_open(r, wanted) * self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened)
-        return reply
+        if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) != _REPEATABLE:  # the kernel flushes no program
+            return False
+        if wanted & p.FMODE_EXEC and self._sharing.is_watched(f.key) and is_binary(f.fd):
+            return False  # home can deny writes to a program only while it has it open
+        if is_tracked := self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened):
+            r.unique |= self._marks_of_open(r, wanted)
+        return is_tracked
 
     def _marks_of_open(self, r: Request, flags: int) -> int:
         """Return the marks of an open that the host may repeat.  Root's libraries are replaced, not rewritten, and can be pinned late."""

@@ -32,9 +32,9 @@ class ReopenLayer:
         return table | {p.OPEN: partial(self._open, table[p.OPEN])}
 
     def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
-        node = self._o.nodes.by_id.get(r.node)
-        # The relay caches the opens of code files, for which it must see a second one.
-        if not r.cache & p.WANTS_REOPEN or node is None or node.is_code or p.OPEN_IN.unpack_from(r.body)[0] & ~_FLAGS:
+        node, flags = self._o.nodes.by_id.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
+        # The relay caches the read-only opens of code files, for which it must see a second one.
+        if not r.cache & p.WANTS_REOPEN or node is None or (node.is_code and not flags & os.O_ACCMODE) or flags & ~_FLAGS:
             return inner(r)
         # A new ACL shows only in the ctime, which the guest's own changes hide.  It does not apply to the owner.
         is_tracked = node.attrs_until and node.has_stable_name and (not node.dropped or node.sent_ownership[1] == r.uid)

@@ -11,12 +11,17 @@ import re
 from collections.abc import Iterable
 from itertools import islice, pairwise
 
-_CODE = re.compile(rb".*\.(h|hh|hpp|tcc|a|o|pyc|mo|so(\.\d+)*)|(ld\.so|gconv-modules)\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)")
+_HEADERS = rb"h|hh|hpp|hxx|tcc|ipp|inl|cuh"
+_LIBRARIES = rb"a|o|rlib|rmeta|jar|so(\.\d+)*"
+_MODULES = rb"pyc|pm|rb|[cm]?js|lua|tcl|class|elc|cmake|sty"
+_OF_LIBC = rb".*\.mo|(ld\.so|gconv-modules)\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)"
+_CODE = re.compile(rb".*\.(%b|%b|%b)|%b" % (_HEADERS, _LIBRARIES, _MODULES, _OF_LIBC))
+_WITHOUT_SUFFIX = {(b"c++", b"include"), (b"zoneinfo", b"share")}
 
 
 def is_code(name: bytes, above: Iterable[bytes]) -> bool:
     """Return whether a regular file called ``name`` is code, or data that the C library loads into every process.
 
-    ``above`` has the names of its directories, the nearest first.  They identify the standard headers of C++, which have no suffix.
+    ``above`` has the names of its directories, the nearest first.  They identify the standard headers of C++, and the time zones.
     """
-    return _CODE.fullmatch(name) is not None or (b"." not in name and (b"c++", b"include") in pairwise(islice(above, 4)))
+    return _CODE.fullmatch(name) is not None or (b"." not in name and not _WITHOUT_SUFFIX.isdisjoint(pairwise(islice(above, 4))))

@@ -20,6 +20,7 @@ from mig.homefs.coherence import installed
 installed.is_top = lambda directory: directory.name == b"usr"
 """
 _USUAL_S = CacheTimeouts().stable_s + 1
+_MODULES = ["usr/d/it.h", "usr/d/It.pm", "usr/d/it.js", "usr/d/it.cmake"]
 _OTHERS = ["usr/d/data", "usr/d/users.h", "usr/d/writable.h", "usr/d/recent.h", "usr/users/it.h", "srv/d/it.h"]
 
 
@@ -92,3 +93,36 @@ def test_a_reply_waits_until_what_has_changed_is_invalidated_or_has_timed_out(gu
         wait([size], _USUAL_S + 1)
         fcntl.flock(gate, fcntl.LOCK_UN)
         assert size.result() == 6
+
+
+@pytest.fixture
+def first_use(relay_build, tmp_path):
+    """A guest that has read some modules and a part of a large library once, after which its keeper has begun a new epoch."""
+    with RelayedGuest.served(tmp_path, SLOW_INVALIDATIONS + _TOP, writes_behind=True) as g:
+        for name in (names := [*(f"usr/{case}/it.h" for case in CHANGES), *_MODULES]):
+            (g.here / name).parent.mkdir(parents=True, exist_ok=True)
+            (g.here / name).write_text("old")
+        (g.here / "usr/d/lib.so").write_bytes(bytes(4 << 20))
+        for path in g.here.glob("usr/**/*"):
+            os.utime(path, (1, 1))
+        time.sleep(0.05)  # until the timestamps are reliable
+        assert g.ask(f"[read(name) for name in {names}]") == ["old"] * len(names)
+        g.do("fd = os.open('usr/d/lib.so', os.O_RDONLY); os.pread(fd, 1, 1 << 20); os.pread(fd, 1, 2 << 20); os.close(fd)")
+        g.host.run("os.listdir('.')")
+        yield g
+
+
+def test_the_second_use_needs_no_request(first_use):
+    first_use.do("d = os.open('usr/d', os.O_PATH)")
+    first_use.home.requests()
+    names = [*map(os.path.basename, _MODULES), "lib.so"]
+    first_use.do(f"for name in {names}: os.fstat(fd := os.open(name, os.O_RDONLY, dir_fd=d)); os.close(fd)")
+    assert not first_use.home.requests().keys() & {p.OPEN, p.GETATTR}
+
+
+def test_each_change_after_the_first_use_is_seen(first_use):
+    for case, (change, expected) in CHANGES.items():
+        change(first_use.here / "usr" / case)
+        assert (case, first_use.ask(f"read('usr/{case}/it.h')")) == (case, expected)
+    os.utime(first_use.here / "usr/d/lib.so", (2, 2))
+    assert first_use.ask("os.stat('usr/d/lib.so').st_mtime") == 2
