@@ -205,6 +205,7 @@ def _attributes(event: str, flags: int, sample: int = 0, *, wakes: bool = False)
 def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None, cgroup: str) -> list[int]:
     """Open and enable one event for each thread, or else for each CPU."""
     fds: list[int] = []
+    text = ctypes.create_string_buffer(condition.encode(), 4096)
     group = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
     flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
     try:
@@ -216,7 +217,7 @@ def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None
             fd = int(_libc.syscall(_NR_PERF_EVENT_OPEN, attr, target, cpu, -1, ctypes.c_ulong(flags)))
             if fd >= 0:
                 fds.append(fd)
-                fcntl.ioctl(fd, _IOC_SET_FILTER, ctypes.create_string_buffer(condition.encode(), 4096))
+                fcntl.ioctl(fd, _IOC_SET_FILTER, text)
                 fcntl.ioctl(fd, _IOC_ENABLE, 0)
             elif ctypes.get_errno() not in (errno.ENODEV, errno.ESRCH):  # an offline CPU, or a thread that has exited
                 oserror("perf_event_open", event)
