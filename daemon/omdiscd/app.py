@@ -289,6 +289,7 @@ class Daemon:
 
     def _guests_changed(self) -> None:
         self.me().guests = self.guests.hosted()
+        self.peers.update_arrivals()
         self.evictor.look_soon()
         self.stored.look_soon()
         self.owner.share.apply()

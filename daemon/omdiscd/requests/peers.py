@@ -117,10 +117,14 @@ class PeerServer:
         for t in self._tasks:
             t.cancel()
 
-    def live(self, *, but: str = "") -> tuple[NodeInfo, float, int]:
-        """Return this node's current entry, and the threads and bytes that are in transit or reserved, without reservation ``but``."""
+    def update_arrivals(self) -> None:
+        """Record which of the expected guests run now. One that is never seen running counts as load until its keeper is idle."""
         running = {x.state.helper: x.state.host_pid for x in self.guests.keepers() if x.state and x.state.host_pid}
         self.places.tidy(time.monotonic(), running, self.spawner.is_busy)
+
+    def live(self, *, but: str = "") -> tuple[NodeInfo, float, int]:
+        """Return this node's current entry, and the threads and bytes that are in transit or reserved, without reservation ``but``."""
+        self.update_arrivals()
         k, mem = self.places.hidden(self._sampled_threads, but=but)
         return dataclasses.replace(self.sampler.live(), guests=self.guests.hosted()), k, mem
 
@@ -129,7 +133,7 @@ class PeerServer:
 
     def coming(self) -> bool:
         """Return whether a guest is in transit to this node, or has a keeper that has not reported its state yet."""
-        self.live()
+        self.update_arrivals()
         return any(not p.pid for p in self.places.arriving.values()) or any(k.state is None for k in self.guests.keepers())
 
     def _timeout_factor(self, *where: int | str) -> float:
