@@ -80,10 +80,7 @@ class Guest:
         """Return whether the guest or the whole cell is exiting, in which case a closed descriptor is not a deliberate close."""
         if not self.has_root:
             return self.cell.is_dying()
-        try:
-            return any(procfs.stat(p).is_exiting for p in (self.pid, self.cell.init_pid))
-        except ProcessLookupError:
-            return True
+        return procfs.is_exiting(self.pid) or procfs.is_exiting(self.cell.init_pid)
 
     def with_signals(self) -> list[int]:
         """Return the restored processes that may run a signal handler before anything else: they have pending signals, or are stopped."""

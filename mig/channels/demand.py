@@ -66,7 +66,7 @@ def tty(device: int) -> Matches:
 
 def waiting(pids: Iterable[int], matches: Matches) -> Iterator[Demand]:
     """Yield each wait of a thread of ``pids`` on a matching descriptor, skipping processes that exit meanwhile."""
-    for pid in pids:
+    for pid in map(procfs.live_thread, pids):
         with contextlib.suppress(*_GONE):
             fds = _descriptors(pid, matches)
             if not fds:
@@ -85,7 +85,7 @@ def _descriptors(pid: int, matches: Matches) -> dict[int, int]:
     found = {}
     for name in os.listdir(f"/proc/{pid}/fd"):
         with contextlib.suppress(*_GONE):
-            if matches(pid, int(name), os.readlink(f"/proc/{pid}/fd/{name}")):
+            if matches(pid, int(name), procfs.readlink(f"/proc/{pid}/fd/{name}")):
                 flags = _fdinfo_flags(pid, int(name))
                 if flags & O_ACCMODE != os.O_WRONLY:
                     found[int(name)] = flags

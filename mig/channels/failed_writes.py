@@ -26,7 +26,7 @@ def _descriptors(first: int, second: int, third: int) -> set[int]:
 def _is_other_stream(pid: int, number: int, inode: int) -> bool:
     """Return whether a descriptor can raise SIGPIPE, and is not the pipe ``inode``."""
     try:
-        kind, its = libc.type_and_inode(f"/proc/{pid}/fd/{number}")
+        kind, its = libc.type_and_inode(f"/proc/{procfs.live_thread(pid)}/fd/{number}")
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # it is closed, or its process exits
         return False
     return kind in (stat.S_IFIFO, stat.S_IFSOCK) and its != inode

@@ -12,7 +12,7 @@ import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 from mig.channels.records import interleaved
-from mig.kernel import inotify
+from mig.kernel import inotify, procfs
 from mig.kernel.fanotify import OpenWatcher
 from mig.kernel.tracepoints import close_later
 
@@ -85,7 +85,7 @@ class LateWriters:
                 return
 
     def _writes(self, pid: int) -> bool:
-        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as links:  # it has exited, so a close follows
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{procfs.live_thread(pid)}/fd") as links:  # after an exit, a close follows
             for link in links:
                 with contextlib.suppress(OSError):
                     if os.readlink(link) in self._targets and os.lstat(link).st_mode & stat.S_IWUSR:

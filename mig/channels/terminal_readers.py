@@ -27,7 +27,7 @@ def others_could_read(pid: int, device: int) -> bool:
             with contextlib.suppress(ProcessLookupError):
                 stat = procfs.stat(int(name))
                 parents[stat.pid] = stat.ppid
-                if stat.tty_nr == device and stat.pgid == stat.tpgid and stat.state not in "ZX":
+                if stat.tty_nr == device and stat.pgid == stat.tpgid and not procfs.has_exited(stat.pid):
                     group.add(stat.pid)
     at = pid
     while at in parents:

@@ -9,11 +9,8 @@ import stat
 from collections.abc import Collection, Iterator
 
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
-from mig.kernel import epolls, libc, mounts, procfs
+from mig.kernel import epolls, libc, mounts, open_files, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
-from mig.process_names import NAMES, STANDBY
-
-_MANY = 64
 
 
 class OutsideHolders:
@@ -80,52 +77,32 @@ class OutsideHolders:
                 yield int(name)
 
     def _scan_descriptors(self) -> None:
-        for pid in self._outside():
-            try:
-                directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                try:
-                    self._scan_process(pid, directory)
-                finally:
-                    os.close(directory)
-            except (FileNotFoundError, ProcessLookupError, PermissionError):
-                continue  # it ended, or is not ours to look at
+        wanted = {*self._by_name, *self._by_file, *self._unlinked}
+        paths = {target for target in wanted if target.startswith("/")}
+        has_any_holder = not paths.isdisjoint([*self._by_name, *self._unlinked])
+        for pid, targets in open_files.scan(self._inside, named=bool(paths), file_servers=has_any_holder):
+            if not wanted.isdisjoint(targets.values()):
+                for fd, target in targets.items():
+                    with contextlib.suppress(OSError):  # closed meanwhile
+                        self._found(pid, fd, target)
             if self._ptys:
                 self._found_terminal(pid)
 
-    def _scan_process(self, pid: int, directory: int) -> None:
-        count = os.fstat(directory).st_size or len(os.listdir(directory))  # the size is 0 before Linux 6.2
-        if not count or (count > _MANY and self._is_irrelevant(pid)):
-            return
-        for fd in os.listdir(directory):
-            try:
-                target = os.readlink(fd, dir_fd=directory)
-                if target in self._unlinked:
-                    self._found_unlinked(pid, int(fd), target)
-                if target in self._by_name:
-                    self._found_name(pid, int(fd), target)
-                elif target in self._by_file:
-                    self._found_file(pid, int(fd), target)
-            except OSError:
-                continue  # closed meanwhile
-
-    def _is_irrelevant(self, pid: int) -> bool:
-        """Return whether ``pid`` is a file server that can have nothing of the tree. It has a descriptor for each file that it caches.
-
-        The open file descriptions that its guest shares are found at the guest's agent.
-        """
-        with contextlib.suppress(ProcessLookupError):
-            if (status := procfs.status(pid)).uids[0] == 0:
-                wants_files = any(target.startswith("/") for target in (*self._by_name, *self._unlinked))
-                return status.name == STANDBY or (status.name == NAMES["mig.agent.fileserver"] and not wants_files)
-        return False
+    def _found(self, pid: int, fd: int, target: str) -> None:
+        if target in self._unlinked:
+            self._found_unlinked(pid, fd, target)
+        if target in self._by_name:
+            self._found_name(pid, fd, target)
+        elif target in self._by_file:
+            self._found_file(pid, fd, target)
 
     def _found_unlinked(self, pid: int, fd: int, target: str) -> None:
-        device, ino = libc.identity(f"/proc/{pid}/fd/{fd}")
+        device, ino = libc.identity(f"/proc/{procfs.live_thread(pid)}/fd/{fd}")
         if (place := ((os.major(device), os.minor(device)), ino)) in self._unlinked[target]:
             self.mapped.setdefault(place, []).append(Holder(pid, procfs.comm(pid), fd))
 
     def _found_name(self, pid: int, fd: int, target: str) -> None:
-        link = f"/proc/{pid}/fd/{fd}"
+        link = f"/proc/{procfs.live_thread(pid)}/fd/{fd}"
         ours = self._by_name[target]
         if ours is not None and ours.mode and libc.identity(link) != (ours.dev, ours.ino):
             return  # another file of that name, or another mount namespace
@@ -137,7 +114,7 @@ class OutsideHolders:
 
     def _found_file(self, pid: int, fd: int, target: str) -> None:
         for owner, f in self._by_file[target]:
-            if libc.kcmp(owner, pid, libc.KCMP_FILE, f.fd, fd) == 0:
+            if libc.kcmp(owner, procfs.live_thread(pid), libc.KCMP_FILE, f.fd, fd) == 0:
                 self.same.setdefault((owner, f.fd), []).append(Holder(pid, procfs.comm(pid), fd))
 
     def _found_terminal(self, pid: int) -> None:
@@ -157,7 +134,7 @@ class OutsideHolders:
     def _scan_maps(self) -> None:
         for pid in self._outside():
             try:
-                with open(f"/proc/{pid}/maps", "rb") as f:
+                with open(f"/proc/{procfs.live_thread(pid)}/maps", "rb") as f:
                     text = f.read()
                 for device, ino in self._memory | self._read_only:
                     name = b"%02x:%02x %d " % (*device, ino)

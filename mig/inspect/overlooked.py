@@ -12,8 +12,7 @@ import os
 import stat
 from collections.abc import Collection, Mapping
 
-from mig.kernel import libc, procfs
-from mig.process_names import NAMES, STANDBY
+from mig.kernel import libc, open_files, procfs
 
 _BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
 
@@ -30,17 +29,12 @@ def half_pipes(targets: procfs.Targets, known: Collection[str]) -> set[str]:
 
 
 def names_outside(inside: Collection[int]) -> dict[str, list[tuple[int, int]]]:
-    """Return PID and descriptor of the files that processes other than ``inside`` have open, by name. Blocking.
-
-    File servers are left out: they have a descriptor for each file that they cache, and a guest's agent has those that it shares.
-    """
+    """Return PID and descriptor of the files that processes other than ``inside`` have open, by name. Blocking."""
     found: dict[str, list[tuple[int, int]]] = {}
-    for pid in {int(name) for name in os.listdir("/proc") if name.isdigit()}.difference(inside):
-        with contextlib.suppress(ProcessLookupError):
-            if procfs.comm(pid) not in (STANDBY, NAMES["mig.agent.fileserver"]):
-                for fd, to in procfs.targets([pid]).get(pid, {}).items():
-                    if to.startswith("/"):
-                        found.setdefault(to, []).append((pid, fd))
+    for pid, targets in open_files.scan(set(inside), named=True):
+        for fd, to in targets.items():
+            if to.startswith("/"):
+                found.setdefault(to, []).append((pid, fd))
     return found
 
 
@@ -63,6 +57,6 @@ def shared_files(targets: procfs.Targets, parent: int, outside: Mapping[str, lis
 
 def _is_same(pid: int, fd: int, other: int, others_fd: int) -> bool:
     try:
-        return libc.kcmp(pid, other, libc.KCMP_FILE, fd, others_fd) == 0
+        return libc.kcmp(pid, procfs.live_thread(other), libc.KCMP_FILE, fd, others_fd) == 0
     except OSError as e:
         return e.errno == errno.EBADF  # the other process may have renumbered it too

@@ -173,7 +173,7 @@ def _directory(pid: int) -> tuple[str, bool]:
     """Return the process's working directory, and whether it is both deleted and set-group-ID."""
     link = f"/proc/{pid}/cwd"
     try:
-        cwd = os.readlink(link)
+        cwd = procfs.readlink(link)
     except FileNotFoundError:
         return "/", False  # it is ending
     try:

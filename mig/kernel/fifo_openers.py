@@ -33,7 +33,7 @@ def _threads() -> Iterator[tuple[int, int]]:
 
 def _opening(pid: int, tid: int) -> tuple[int, int] | None:
     call = procfs.syscall(pid, tid)
-    if call is None or call.nr not in (_OPEN, _CREAT, _OPENAT, _OPENAT2) or _is_on_a_host(pid):
+    if call is None or call.nr not in (_OPEN, _CREAT, _OPENAT, _OPENAT2) or _is_on_a_host(tid):
         return None
     directory, address = call.args[:2] if call.nr in (_OPENAT, _OPENAT2) else (libc.AT_FDCWD, call.args[0])
     directory, path = ctypes.c_int(directory).value, _string(tid, address)

@@ -112,7 +112,7 @@ def holders(fds: Collection[int], but: Collection[int]) -> dict[int, tuple[int, 
     me, out = os.getpid(), dict[int, tuple[int, int]]()
     by_target: dict[str, list[int]] = {}
     for fd in fds:
-        by_target.setdefault(os.readlink(f"/proc/self/fd/{fd}"), []).append(fd)
+        by_target.setdefault(procfs.readlink(f"/proc/self/fd/{fd}"), []).append(fd)
     pids = {int(name) for name in os.listdir("/proc") if fds and name.isdigit()} - {me, *but}
     for pid, its in procfs.targets(pids).items():
         out |= {fd: (pid, theirs) for theirs, target in its.items() for fd in by_target.get(target, ()) if is_shared(fd, pid, theirs)}
@@ -122,7 +122,7 @@ def holders(fds: Collection[int], but: Collection[int]) -> dict[int, tuple[int, 
 def is_shared(ours: int, pid: int, theirs: int) -> bool:
     """Return whether the descriptor ``theirs`` of ``pid`` exists and has the same open file description as ``ours``."""
     try:
-        return libc.kcmp(os.getpid(), pid, libc.KCMP_FILE, ours, theirs) == 0
+        return libc.kcmp(os.getpid(), procfs.live_thread(pid), libc.KCMP_FILE, ours, theirs) == 0
     except OSError:
         return False
 

@@ -13,6 +13,8 @@ import signal
 import struct
 from typing import NoReturn
 
+from mig.kernel import procfs
+
 if platform.machine() != "x86_64":
     raise ImportError("mig knows the system call numbers of x86-64 only")
 
@@ -70,6 +72,7 @@ CLOSE_RANGE_CLOEXEC = 4
 
 SPLICE_F_NONBLOCK = 2
 
+PIDFD_THREAD = os.O_EXCL
 AT_FDCWD, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x2000, 0x4000
 STATX_TYPE, STATX_INO, STATX_SIZE = 1, 0x100, 0x200
 
@@ -190,9 +193,28 @@ def set_name(name: str) -> None:
     prctl(PR_SET_NAME, ctypes.addressof(b))
 
 
+class MainThreadExited(ProcessLookupError):
+    """The process runs on without its main thread, and its descriptors cannot be reached before Linux 6.9."""
+
+
 def pidfd_getfd(pid: int, fd: int) -> int:
     """Return a close-on-exec duplicate of descriptor ``fd`` of process ``pid``, which shares its open file description."""
-    pidfd = os.pidfd_open(pid)
+    try:
+        return _getfd(os.pidfd_open(pid), fd)
+    except OSError as e:
+        if e.errno not in (errno.ESRCH, errno.EBADF) or (tid := procfs.live_thread(pid)) == pid:
+            raise
+    try:
+        pidfd = os.pidfd_open(tid, PIDFD_THREAD)
+    except OSError as e:
+        if e.errno != errno.EINVAL:
+            raise
+        raise MainThreadExited(errno.ESRCH, f"the main thread of process {pid} has exited") from e
+    return _getfd(pidfd, fd)
+
+
+def _getfd(pidfd: int, fd: int) -> int:
+    """Takes ownership of ``pidfd``."""
     try:
         return _syscall("pidfd_getfd", NR_pidfd_getfd, pidfd, fd, 0)
     finally:

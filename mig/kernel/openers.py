@@ -257,19 +257,19 @@ def others(
     files in ``readers``, read-only descriptors count too. With ``only_writers``, mappings of such descriptors do not.
     """
     out: dict[tuple[int, int], int] = {}
-    shared = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
+    shared = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
     for pid in only or [int(name) for name in os.listdir("/proc") if name.isdigit()]:
         if pid in but:
             continue
         try:
-            modes = _descriptor_modes(pid, stat.S_IWUSR | stat.S_IRUSR * bool(readers))
+            modes = _descriptor_modes(tid := procfs.live_thread(pid), stat.S_IWUSR | stat.S_IRUSR * bool(readers))
             links = [(f"fd/{fd}", files if mode & stat.S_IWUSR else readers) for fd, mode in modes.items() if mode]
-            with open(f"/proc/{pid}/maps", "rb") as f:
-                areas = [f"map_files/{area.decode()}" for area in shared.findall(f.read())]
-            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{pid}/{area}", stat.S_IWUSR)]
+            with open(f"/proc/{tid}/maps", "rb") as f:
+                areas = [f"map_files/{start.decode()}-{end.decode()}" for start, end in shared.findall(f.read())]
+            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{tid}/{area}", stat.S_IWUSR)]
             for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                    if wanted and (file := libc.identity(f"/proc/{pid}/{link}")) in wanted:
+                    if wanted and (file := libc.identity(f"/proc/{tid}/{link}")) in wanted:
                         out.setdefault(file, pid)
         except OSError:
             continue  # it ended meanwhile
@@ -288,7 +288,7 @@ def _mode(link: str, bits: int, directory: int | None = None) -> int:
     """Return which of the access ``bits`` the descriptor at this /proc link has; none for O_PATH and for anything but a named file."""
     try:
         mode = os.lstat(link, dir_fd=directory).st_mode & bits  # the link's own permissions
-        return mode if mode and os.readlink(link, dir_fd=directory)[0] == "/" else 0
+        return mode if mode and procfs.readlink(link, dir_fd=directory)[0] == "/" else 0
     except FileNotFoundError:
         return 0  # closed meanwhile
 

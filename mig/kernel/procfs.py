@@ -2,11 +2,15 @@
 
 Names are arbitrary bytes (:mod:`mig.escaping`), so they are split only at the kernel's separators, never at Unicode spaces or line
 breaks. A process that has exited always raises ``ProcessLookupError``, whether /proc reports ``ENOENT`` or ``ESRCH``.
+
+A process outlives a main thread that calls pthread_exit(3), but /proc/PID then shows a zombie without descriptors and memory. The
+functions for those read another thread's directory. Code that builds its own path needs :func:`live_thread`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import time
@@ -16,6 +20,9 @@ from typing import NamedTuple
 
 O_CLOEXEC = 0o2000000
 _READ_SIZE = 1 << 16
+_PF_SIGNALED = 0x400
+LONG_PATH = "/(a path of more than 4095 bytes)"
+"""Stands for the target of a link that the kernel cannot show."""
 
 
 @contextlib.contextmanager
@@ -108,6 +115,46 @@ def state(pid: int) -> str | None:
         return None
 
 
+def live_thread(pid: int) -> int:
+    """Return ``pid``, or if its main thread has exited, the ID of a thread that runs on. /proc and kcmp(2) accept that as a PID."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        if _has_threads(pid) and stat(pid).is_exiting:
+            for tid in threads(pid):
+                with contextlib.suppress(ProcessLookupError):
+                    st = stat(pid, tid)
+                    if not (st.is_exiting or st.flags & _PF_SIGNALED or st.pending >> (signal.SIGKILL - 1) & 1):
+                        return tid
+    return pid
+
+
+def has_exited(pid: int) -> bool:
+    """Return whether the process is gone or a zombie, and not just its main thread."""
+    return state(pid) in (None, "Z", "X") and live_thread(pid) == pid
+
+
+def is_exiting(pid: int) -> bool:
+    """Return whether the process is gone or exiting, and not just its main thread."""
+    try:
+        return stat(pid).is_exiting and live_thread(pid) == pid
+    except ProcessLookupError:
+        return True
+
+
+def readlink(link: str, *, dir_fd: int | None = None) -> str:
+    """Return the target of a link to a descriptor or directory, or :data:`LONG_PATH`. Raises ``OSError``."""
+    try:
+        return os.readlink(link, dir_fd=dir_fd)
+    except OSError as e:
+        if e.errno != errno.ENAMETOOLONG:
+            raise
+        return LONG_PATH
+
+
+def _read_shared(pid: int, name: str) -> bytes:
+    """Read a file about the address space, which is empty for a thread that has exited."""
+    return _read(pid, name) or _read(live_thread(pid), name)
+
+
 def is_dying(pid: int) -> bool:
     """Return whether the process is gone, is exiting, or has a pending SIGKILL."""
     try:
@@ -179,7 +226,7 @@ def inner(pid: int, tid: int | None = None) -> int:
 
 def rss(pid: int) -> int:
     """Return the resident bytes of a process; 0 for a zombie."""
-    (words,) = status_lines(pid, b"VmRSS")
+    (words,) = status_lines(live_thread(pid), b"VmRSS")
     return int(words[0]) * 1024 if words else 0
 
 
@@ -206,7 +253,7 @@ def program(pid: int) -> str | None:
 
 def cmdline(pid: int) -> list[bytes]:
     """Return the process's current argv. Empty for kernel threads, zombies, and programs that erased it."""
-    b = _read(pid, "cmdline")
+    b = _read_shared(pid, "cmdline")
     return b.removesuffix(b"\0").split(b"\0") if b else []
 
 
@@ -221,11 +268,16 @@ def may_have_all_addresses(pid: int) -> bool:
     return line.split()[3] == b"unlimited"
 
 
+def _has_threads(pid: int) -> bool:
+    with _of(pid):
+        return os.stat(f"/proc/{pid}/task").st_nlink != 3  # two, and one for each thread
+
+
 def threads(pid: int) -> list[int]:
     """Return the process's current thread IDs, the main thread first."""
+    if not _has_threads(pid):
+        return [pid]
     with _of(pid):
-        if os.stat(f"/proc/{pid}/task").st_nlink == 3:  # two, and one for each thread
-            return [pid]
         tids = sorted(map(int, os.listdir(f"/proc/{pid}/task")))
     return sorted(tids, key=lambda t: t != pid)
 
@@ -292,10 +344,14 @@ class Descriptor(NamedTuple):
 
 def descriptor(pid: int, fd: int) -> Descriptor:
     """Read descriptor ``fd`` of ``pid``. Raises ``ProcessLookupError`` if the process or the descriptor is gone."""
+    return _descriptor(live_thread(pid), fd)
+
+
+def _descriptor(pid: int, fd: int) -> Descriptor:
     with _of(pid):
-        target, now = "", os.readlink(f"/proc/{pid}/fd/{fd}")
+        target, now = "", readlink(f"/proc/{pid}/fd/{fd}")
         while target != now:  # else the process has given the number to something else in the middle
-            target, text, now = now, os.fsdecode(_read(pid, f"fdinfo/{fd}")), os.readlink(f"/proc/{pid}/fd/{fd}")
+            target, text, now = now, os.fsdecode(_read(pid, f"fdinfo/{fd}")), readlink(f"/proc/{pid}/fd/{fd}")
     known: dict[str, int] = {"pos": 0, "flags": 0, "mnt_id": 0, "ino": 0}
     extra: dict[str, list[str]] = {}
     for line in text.split("\n"):
@@ -312,12 +368,12 @@ def descriptor(pid: int, fd: int) -> Descriptor:
 
 def descriptors(pid: int) -> dict[int, Descriptor]:
     """Read all descriptors of ``pid``, skipping any that is closed meanwhile."""
-    with _of(pid):
+    with _of(pid := live_thread(pid)):
         fds = sorted(map(int, os.listdir(f"/proc/{pid}/fd")))
     out: dict[int, Descriptor] = {}
     for fd in fds:
         try:
-            out[fd] = descriptor(pid, fd)
+            out[fd] = _descriptor(pid, fd)
         except ProcessLookupError:
             if state(pid) is None:
                 raise
@@ -333,12 +389,12 @@ def targets(pids: Iterable[int]) -> Targets:
     found: Targets = {}
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            directory = os.open(f"/proc/{live_thread(pid)}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
                 its = found[pid] = {}
                 for name in os.listdir(directory):
                     try:
-                        its[int(name)] = os.readlink(name, dir_fd=directory)
+                        its[int(name)] = readlink(name, dir_fd=directory)
                     except (FileNotFoundError, PermissionError):  # the second, too, is said of a process that ends
                         continue
             finally:
@@ -373,13 +429,13 @@ def parse_mapping(line: str) -> Mapping:
 def maps(pid: int) -> list[Mapping]:
     """Read and parse /proc/PID/maps."""
     # line ends inside of paths are written as \012, so lines are lines
-    return [parse_mapping(line) for line in os.fsdecode(_read(pid, "maps")).split("\n") if line]
+    return [parse_mapping(line) for line in os.fsdecode(_read_shared(pid, "maps")).split("\n") if line]
 
 
 def shared_maps(pid: int) -> list[Mapping]:
     """Return only the shared mappings of ``pid``, without parsing the others. Empty if it has exited."""
     try:
-        lines = os.fsdecode(_read(pid, "maps")).split("\n")
+        lines = os.fsdecode(_read_shared(pid, "maps")).split("\n")
     except ProcessLookupError:
         return []
     return [parse_mapping(line) for line in lines if line.partition(" ")[2][3:4] == "s"]

@@ -22,6 +22,7 @@ from mig.checkpoints import disk
 from mig.errors import MigError
 from mig.kernel import pidfd, priority, procfs
 from mig.kernel.fullio import pwrite_all
+from mig.kernel.idle_cache import IdleCache
 from mig.model import ProcessId
 from mig.pids import ranges
 from mig.pids.ranges import PidRange
@@ -167,15 +168,16 @@ def _key_of(pid: int) -> str:
 
 
 os.register_at_fork(after_in_child=_key_of.cache_clear)  # a descendant may get the same PID
+_threads = IdleCache(procfs.threads)
 
 
 def _pids_in_use() -> set[int]:
     """Return the IDs of this node's processes, threads, process groups and sessions."""
     found: set[int] = set()
-    for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+    for pid, threads in _threads.scan():
+        found.update(threads)
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            found.add(pid)
-            found.update((os.getpgid(pid), os.getsid(pid), *procfs.threads(pid)))
+            found.update((os.getpgid(pid), os.getsid(pid)))
     return found
 
 

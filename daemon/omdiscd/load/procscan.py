@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import field
 
 from mig.kernel import procfs
+from mig.kernel.idle_cache import cpu_ns
 from mig.records import record
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -19,6 +20,8 @@ TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PF_KTHREAD = 0x00200000
 _RECHECK = 64
 """Scans after which the PIDs of kernel threads are checked again, because one may have been reused by a process."""
+_REFRESH = 8
+"""Scans after which a process is read again although it has not run, because the kernel may have reclaimed its memory."""
 
 
 @record()
@@ -36,6 +39,7 @@ class Process:
     runnable: float = 0.0
     busy: float = 0.0  # CPUs used over the last interval
     counters: dict[int, int] = field(default_factory=dict, repr=False)  # per thread: nanoseconds run + waited
+    cpu_ns: int = field(default=0, repr=False)  # its CPU clock when it was last read
 
 
 class ProcessTable:
@@ -56,36 +60,49 @@ class ProcessTable:
         if self._scans % _RECHECK == 0:
             self._kernel.clear()
         seen: dict[int, Process] = {}
-        for name in os.listdir("/proc"):
-            if not name.isdigit() or (pid := int(name)) in self._kernel:
+        asleep = []
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+            if pid in self._kernel:
                 continue
-            try:
-                head, _, tail = _read(f"/proc/{pid}/stat").rpartition(b")")
-            except (FileNotFoundError, ProcessLookupError):
-                continue  # ended while we looked
-            # only these of the 52 fields, not procfs.stat: this is most of what an idle omdiscd does
-            f = tail.split(None, 22)
-            if int(f[6]) & _PF_KTHREAD:
-                self._kernel.add(pid)
+            p, used = self.processes.get(pid), cpu_ns(pid)
+            if p is not None and p.cpu_ns == used and p.state == "S" and not (p.runnable or p.busy) and (pid + self._scans) % _REFRESH:
+                asleep.append(p)
+            elif (p := self._update(pid, used, dt)) is None:
                 continue
-            start = int(f[19])
-            p = self.processes.get(pid)
-            new = p is None or p.start != start
-            if p is None or new:
-                p = Process(pid, start)
-            cpu_s = (int(f[11]) + int(f[12])) * TICK
-            state = f[0].decode()
-            # a process that used no tick and does not run now has nothing to count; its counters are right when it wakes
-            active = new or cpu_s != p.cpu_s or state == "R" or p.runnable > 0
-            p.comm = os.fsdecode(head.partition(b"(")[2])
-            p.ppid, p.state, p.rss, p.threads = int(f[1]), state, int(f[21]) * PAGE, int(f[17])
-            p.busy = (cpu_s - p.cpu_s) / dt if dt and not new else 0.0
-            p.cpu_s = cpu_s
-            if active:
-                p.runnable = self._count(p, dt, new)
             seen[pid] = p
+        for p in asleep:
+            if p.ppid and ((parent := seen.get(p.ppid)) is None or parent.state == "Z" or parent.start > p.start):
+                self._update(p.pid, p.cpu_ns, dt)  # it has another parent now
         self.processes = seen
         self._below = None
+
+    def _update(self, pid: int, used_ns: int, dt: float) -> Process | None:
+        """Read a process that had used ``used_ns`` of CPU time just before. Return None if it is gone or a kernel thread."""
+        try:
+            head, _, tail = _read(f"/proc/{pid}/stat").rpartition(b")")
+        except (FileNotFoundError, ProcessLookupError):
+            return None
+        # only these of the 52 fields, not procfs.stat: this is most of what an idle omdiscd does
+        f = tail.split(None, 22)
+        if int(f[6]) & _PF_KTHREAD:
+            self._kernel.add(pid)
+            return None
+        start = int(f[19])
+        p = self.processes.get(pid)
+        new = p is None or p.start != start
+        if p is None or new:
+            p = Process(pid, start)
+        cpu_s = (int(f[11]) + int(f[12])) * TICK
+        state = f[0].decode()
+        # a process that used no tick and does not run now has nothing to count; its counters are right when it wakes
+        active = new or cpu_s != p.cpu_s or state == "R" or p.runnable > 0
+        p.comm = os.fsdecode(head.partition(b"(")[2])
+        p.ppid, p.state, p.rss, p.threads = int(f[1]), state, int(f[21]) * PAGE, int(f[17])
+        p.busy = (cpu_s - p.cpu_s) / dt if dt and not new else 0.0
+        p.cpu_s, p.cpu_ns = cpu_s, used_ns
+        if active:
+            p.runnable = self._count(p, dt, new)
+        return p
 
     def _count(self, p: Process, dt: float, new: bool) -> float:
         counters: dict[int, int] = {}
@@ -143,7 +160,7 @@ def runs(pid: int, start: int) -> bool:
         st = procfs.stat(pid)
     except ProcessLookupError:
         return False
-    return st.start == start and st.state not in "ZX"
+    return st.start == start and (st.state not in "ZX" or not procfs.has_exited(pid))
 
 
 def _read(path: str) -> bytes:

@@ -211,7 +211,7 @@ class Evictor:
             else:
                 self._notify(state, "stored" if store else "arrived", to=to.name)
                 return
-            if procfs.state(state.host_pid) in (None, "Z") or k.closed or not self.wanted:
+            if procfs.has_exited(state.host_pid) or k.closed or not self.wanted:
                 return
         self.stuck[state.host_pid] = failures
         if not await _settled(k):

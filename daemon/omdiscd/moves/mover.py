@@ -134,7 +134,7 @@ class Mover:
             )
         if st.is_kernel_thread:
             raise BadInput(f"process {pid} ({st.comm}) is a kernel thread")
-        if st.state in "ZX":
+        if st.state in "ZX" and procfs.has_exited(pid):
             raise BadInput(f"process {pid} ({st.comm}) has ended; its parent {st.ppid} has not yet asked for its exit status")
         return Subject(pid, (status.uids[0], status.uids[2]), st.comm, me, me, body=pid)
 

@@ -129,7 +129,7 @@ class PeerServer:
         return dataclasses.replace(self.sampler.live(), guests=self.guests.hosted()), k, mem
 
     def _sampled_threads(self, guest: int) -> float | None:
-        return None if procfs.state(guest) in (None, "Z", "X") else self.sampler.table.runnable_of(guest)
+        return None if procfs.has_exited(guest) else self.sampler.table.runnable_of(guest)
 
     def coming(self) -> bool:
         """Return whether a guest is in transit to this node, or has a keeper that has not reported its state yet."""

@@ -198,7 +198,7 @@ class Children:
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""
         others = set(pids) - {self._guest.pid, *self.pids()} if not self._has_missed_process else ()
-        if alive := [pid for pid in others if procfs.state(pid) not in (None, "Z")]:
+        if alive := [pid for pid in others if not procfs.has_exited(pid)]:
             self._has_missed_process = True
             missed = "has read the PID file of process {} and cannot see it" if from_file else "was told that process {} does not exist"
             what = f"on {self._guest.row.where} it {missed.format(min(alive))}, although that runs at home"

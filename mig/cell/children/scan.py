@@ -68,6 +68,9 @@ class Scanner:
 
 def _is_stopped(stat: procfs.Stat) -> bool:
     """A SIGSTOP that is still pending counts, or home would continue the deputy that has just forwarded it."""
+    if stat.state == "Z":
+        with contextlib.suppress(ProcessLookupError):
+            stat = procfs.stat(procfs.live_thread(stat.pid))
     if stat.state not in "RD":
         return stat.state == "T"
     state, pending = procfs.status_lines(stat.pid, b"State", b"ShdPnd")

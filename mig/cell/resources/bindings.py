@@ -161,6 +161,9 @@ class Bindings:
     def _inspect(self, pid: int, fd: int) -> None:
         try:
             copy = libc.pidfd_getfd(pid, fd)
+        except libc.MainThreadExited:
+            what = "a socket that it has bound after its main thread's exit cannot be inspected before Linux 6.9"
+            return self._warn(f"{what}; if it uses the port as a lock, run it at home (mosrun -h)")
         except OSError:  # it is closed
             return
         try:
@@ -181,5 +184,5 @@ class Bindings:
 
 def _link(pid: int, fd: int) -> str:
     with contextlib.suppress(OSError):
-        return os.readlink(f"/proc/{pid}/fd/{fd}")
+        return os.readlink(f"/proc/{procfs.live_thread(pid)}/fd/{fd}")
     return ""

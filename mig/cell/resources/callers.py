@@ -126,7 +126,7 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return False
     if m.what == OVERWROTE_END:
         is_write = call.nr in (_WRITE, _WRITEV, _PWRITE, _PWRITEV, _PWRITEV2)
-        path = os.readlink(f"/proc/{m.tid}/fd/{call.args[0] & 0xFFFFFFFF}") if is_write else "a file"
+        path = procfs.readlink(f"/proc/{m.tid}/fd/{call.args[0] & 0xFFFFFFFF}") if is_write else "a file"
         if call.nr == _PWRITEV2 and call.args[5] & os.RWF_APPEND:
             losses.report(f"its write with RWF_APPEND has overwritten what another process had appended to {path}")
         else:
@@ -159,7 +159,7 @@ async def _call(tid: int) -> procfs.Syscall:
 
 def _executes(pid: int, ino: int) -> bool:
     try:
-        return may_be(libc.identity(f"/proc/{pid}/exe")[1], ino)
+        return may_be(libc.identity(f"/proc/{procfs.live_thread(pid)}/exe")[1], ino)
     except (FileNotFoundError, ProcessLookupError, PermissionError):  # it is exiting
         return False
 
@@ -240,7 +240,7 @@ def _names_process(call: procfs.Syscall, tid: int) -> bool:
 
 
 def _has_locked_directory(pids: list[int]) -> bool:
-    for pid, its in procfs.targets(pids).items():
+    for pid, its in procfs.targets(map(procfs.live_thread, pids)).items():
         for fd in (fd for fd, to in its.items() if to.startswith("/")):
             with contextlib.suppress(ProcessLookupError):  # closed meanwhile
                 if any(" FLOCK " in line for line in procfs.descriptor(pid, fd).extra.get("lock", [])) and _is_homes_directory(pid, fd):
@@ -271,7 +271,7 @@ def _must_not_enter(tid: int, ino: int) -> bool:
     argv = [os.fsdecode(a) for a in procfs.cmdline(tid)]
     if not commands.stays_on_one_filesystem(argv):
         return False
-    cwd = os.readlink(f"/proc/{tid}/cwd")
+    cwd = procfs.readlink(f"/proc/{tid}/cwd")
     root = os.open(f"/proc/{tid}/root", os.O_PATH | os.O_CLOEXEC)
     try:
         return not any(_inode(root, os.path.join(cwd, path)) == ino for path in commands.operands(argv))

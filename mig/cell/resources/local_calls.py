@@ -154,7 +154,7 @@ class StaleOffsets:
         """Return the paths of the files with such a call since the last time."""
         paths = set()
         for key, (counter, path) in self._counters.copy().items():
-            has_exited = procfs.state(key[0]) in (None, "Z")
+            has_exited = procfs.has_exited(key[0])
             if counter.read():
                 paths.add(path)
             if has_exited or path in paths:

@@ -28,12 +28,6 @@ _START_UP, _UNFINISHED = re.compile("0{0,6}1{1,3}2{1,3}"), re.compile(r"0{0,6}(1
 _MAX_USERS = 4096
 
 
-def _is_exiting(pid: int) -> bool:
-    with contextlib.suppress(ProcessLookupError):
-        return procfs.stat(pid).is_exiting
-    return True
-
-
 class OffsetQueries:
     """Records the calls of lseek(2) in ``cgroup`` on the files ``shared``. All methods block, and may be called from any thread."""
 
@@ -68,10 +62,10 @@ class OffsetQueries:
 
     def note_user(self, pid: int) -> None:
         """Note which shared files the process has open, so that its calls can be attributed after its exit."""
-        if not self._calls or _is_exiting(pid):
+        if not self._calls or procfs.is_exiting(pid):
             return
         found = self._read_files(pid)
-        if _is_exiting(pid):  # the descriptors that were read last may be missing
+        if procfs.is_exiting(pid):  # the descriptors that were read last may be missing
             return
         with self._lock:
             self._users[pid] = self._users.pop(pid, {}) | found
@@ -93,7 +87,7 @@ class OffsetQueries:
         for pid, text in calls.items():
             self.note_user(pid)
             with self._lock:
-                if not is_last and procfs.state(pid) not in (None, "Z") and (tail := _UNFINISHED.search(text)) and tail[0]:
+                if not is_last and not procfs.has_exited(pid) and (tail := _UNFINISHED.search(text)) and tail[0]:
                     text, self._pending[pid] = text[: tail.start()], tail[0]
                 files = self._users.get(pid) or inferred[pid] | self._inputs
                 fds = {(ord(call) - _QUERY) % (_SEEK - _QUERY) for call in _START_UP.sub("", text)}

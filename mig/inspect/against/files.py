@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from mig import kernel_files, paths
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
+from mig.kernel.procfs import LONG_PATH
 
 GHOST_LIMIT = 64 << 20
 """Maximum size in bytes of a deleted file that is copied in the images."""
@@ -27,6 +28,11 @@ KINDS = {
         "{who} has {what} open ({fd}) from a mount that is not part of its file tree any more, or from another mount namespace",
         "open the file again by its name, or start the program (and its redirections) inside",
         "CRIU finds files by mount and path, and this one has no path in the process's file tree.",
+    ),
+    "long-path": Kind(
+        "{who} has an open file or a working directory whose path is longer than 4095 bytes",
+        "move it when it has left that directory, or run it at home",
+        "CRIU opens files by their paths, and the kernel accepts none that long.",
     ),
     "ghost": Kind(
         "{who} uses the deleted file {what} ({fd}) of {other} MiB; up to 64 MiB of a deleted file travel along, 4000 MiB in /dev/shm",
@@ -116,6 +122,8 @@ def of_process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     cwd = m.cwd.removesuffix(" (deleted)")
     if _is_this_machines(scene, m.cwd, 0):
         yield Obstacle("working-directory", m, cwd)
+    if m.cwd == LONG_PATH or any(f.target == LONG_PATH for f in m.files):
+        yield Obstacle("long-path", m)
     if m.cwd_set_id:
         yield Obstacle("set-id", m, f"works in the deleted directory {cwd}")
     if m.exe_set_id:

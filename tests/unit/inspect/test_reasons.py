@@ -19,6 +19,7 @@ from mig.inspect.against.terminals import pts_index
 from mig.inspect.reasons import KINDS, cannot_move, obstacles, sentence
 from mig.inspect.sandbox import BY, PROFILE, is_enforced
 from mig.inspect.snapshot import Holder, Mapping, Member, OpenFile, Socket, TreeSnapshot
+from mig.kernel.procfs import LONG_PATH
 
 PTS = os.makedev(136, 3)
 CHR, BLK, REG, FIFO = stat.S_IFCHR | 0o600, stat.S_IFBLK | 0o600, stat.S_IFREG | 0o644, stat.S_IFIFO | 0o600
@@ -119,6 +120,7 @@ FILES = [
     ("two-way-pipe", OpenFile(3, "pipe:[5]", os.O_RDWR), {"held": {"pipe:[5]": [SHELL]}}),
     ("packet-pipe", OpenFile(3, "pipe:[5]", os.O_WRONLY | os.O_DIRECT), {}),
     ("packet-pipe", OpenFile(3, "/tmp/fifo", os.O_RDWR | os.O_DIRECT, mode=FIFO), {}),
+    ("long-path", OpenFile(3, LONG_PATH, mode=REG), {}),
     ("other-mount", OpenFile(3, "/data/x", mnt_id=9, mode=REG), {"mounts": frozenset({1, 2})}),
     ("ghost", OpenFile(3, "/data/x (deleted)", mode=REG, disk=65 * MIB), {}),
     ("shared-deleted", OpenFile(3, "/tmp/x (deleted)", mode=REG), {"held": {"/tmp/x (deleted)": [SHELL]}}),

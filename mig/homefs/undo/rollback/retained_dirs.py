@@ -17,7 +17,7 @@ import msgpack
 
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights
-from mig.kernel import syscalls
+from mig.kernel import procfs, syscalls
 from mig.kernel.fullio import write_all
 
 SLOWER, MARGIN_S = 4, 60.0
@@ -53,10 +53,11 @@ def in_use(paths: Iterable[bytes]) -> set[bytes]:
     wanted, found = set(paths), set[bytes]()
     for pid in filter(str.isdigit, os.listdir("/proc") if wanted else ()):
         if int(pid) != os.getpid():
+            tid = procfs.live_thread(int(pid))
             with contextlib.suppress(OSError):  # it has ended
-                for link in ("cwd", *(f"fd/{fd}" for fd in os.listdir(f"/proc/{pid}/fd"))):
+                for link in ("cwd", *(f"fd/{fd}" for fd in os.listdir(f"/proc/{tid}/fd"))):
                     with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                        found |= {os.readlink(os.fsencode(f"/proc/{pid}/{link}"))} & wanted
+                        found |= {os.fsencode(procfs.readlink(f"/proc/{tid}/{link}"))} & wanted
     return found
 
 

@@ -17,14 +17,14 @@ import threading
 from collections.abc import Callable
 
 from mig.homefs.undo.records import Key
-from mig.kernel import libc, openers, syscalls
+from mig.kernel import libc, openers, procfs, syscalls
 
 log = logging.getLogger(__name__)
 
 _FAN_MODIFY, _FAN_MARK_FLUSH = 0x2, 0x80
 _BETWEEN_S = 0.1
 """Minimum seconds between scans of /proc."""
-_MAPPING = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)
+_MAPPING = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)  # map_files has no leading zeros
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
 
@@ -120,9 +120,10 @@ class WriterWatch:
 def _mapped(keys: set[Key]) -> set[Key]:
     """Return those of ``keys`` that some process has mapped shared and writable.  Raises ``OSError``."""
     found, inodes = set[Key](), {inode for _, inode in keys}
-    for pid in filter(str.isdigit, os.listdir("/proc")):
+    for pid in (procfs.live_thread(int(name)) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(ProcessLookupError, FileNotFoundError, PermissionError), open(f"/proc/{pid}/maps", "rb") as maps:
-            for area, inode in _MAPPING.findall(maps.read()):
+            for start, end, inode in _MAPPING.findall(maps.read()):
                 if int(inode) in inodes:
-                    found.add(libc.identity(f"/proc/{pid}/map_files/{area.decode()}"))
+                    with contextlib.suppress(FileNotFoundError):  # unmapped meanwhile
+                        found.add(libc.identity(f"/proc/{pid}/map_files/{start.decode()}-{end.decode()}"))
     return found & keys

@@ -1,0 +1,89 @@
+"""Scans of all processes skip those that have not run, and miss no user of a file."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from omdiscd.load.procscan import ProcessTable
+
+from mig.homefs.undo.rollback import retained_dirs
+from mig.kernel import filelocks, idle_cache, libc, open_files, openers, pidfd, procfs
+from tests.support.kernel.inspection import running
+from tests.support.waiting import until
+
+UNUSUAL = Path(__file__).parents[2] / "guests/unusual.py"
+_CLOCK_NANOSLEEP = 230
+
+
+def wait_until_asleep(pid):
+    until(lambda: (call := procfs.syscall(pid, pid)) is not None and call.nr == _CLOCK_NANOSLEEP, "it does not sleep")
+    time.sleep(2 * idle_cache.TICKS_S)
+
+
+@contextlib.contextmanager
+def unusual(kind, code, directory, **options):
+    argv = [sys.executable, "-S", UNUSUAL, kind, f"{code}\nprint(flush=True); sys.stdin.read()"]
+    with subprocess.Popen(argv, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options) as p:
+        assert p.stdout.readline()
+        yield p.pid
+
+
+def test_a_process_is_read_again_only_when_it_has_run():
+    cache = idle_cache.IdleCache(lambda pid: object())
+    with running("import signal; signal.signal(signal.SIGUSR1, lambda *_: libc.prctl(15, b'woken'))") as p:
+        wait_until_asleep(p.pid)
+        first = dict(cache.scan())[p.pid]
+        wait_until_asleep(p.pid)
+        assert dict(cache.scan())[p.pid] is first
+        p.send_signal(signal.SIGUSR1)
+        until(lambda: procfs.comm(p.pid) == "woken", "it does not wake up")
+        wait_until_asleep(p.pid)
+        assert dict(cache.scan())[p.pid] is not first
+    assert p.pid not in dict(cache.scan())
+
+
+def test_the_file_of_a_sleeping_process_is_found_under_its_new_name(tmp_path):
+    with open(tmp_path / "old", "w") as file, running("", stdout=file) as p:
+        for name in ("old", "new"):
+            (tmp_path / "old").rename(tmp_path / name)
+            wait_until_asleep(p.pid)
+            assert dict(open_files.scan((), named=True))[p.pid][1] == str(tmp_path / name)
+
+
+def test_the_process_table_has_the_new_parent_of_a_sleeping_process():
+    table = ProcessTable()
+    with running("os.fork()") as p:
+        (child,) = procfs.children(p.pid)
+        wait_until_asleep(child)
+        table.look(1.0)
+        assert table.below(p.pid) == [child]
+        p.kill()
+        os.waitid(os.P_PID, p.pid, os.WEXITED | os.WNOWAIT)
+        table.look(2.0)
+        assert table.processes[child].ppid == procfs.stat(child).ppid != p.pid
+
+
+@pytest.mark.parametrize("kind", ["leaderless", "deep"])
+def test_an_unusual_process_counts_as_a_user_of_its_files(tmp_path, kind):
+    path, me = tmp_path / "file", [os.getpid()]
+    with open(path, "w") as file, unusual(kind, "os.dup2(2, 99); os.close(2)", tmp_path, stderr=file) as pid:
+        key = libc.identity(str(path))
+        assert openers.others([key], me, readers=[key]) == {key: pid}
+        assert filelocks.holders([file.fileno()], me) == {file.fileno(): (pid, 99)}
+        assert retained_dirs.in_use([bytes(path)]) == {bytes(path)}
+        with pidfd.borrowed(pid, 99) as copy:
+            assert os.path.sameopenfile(copy, file.fileno())
+        assert procfs.maps(pid) and procfs.rss(pid) and not procfs.has_exited(pid) and not procfs.is_exiting(pid)
+    assert procfs.has_exited(pid) and procfs.is_exiting(pid)
+
+
+def test_a_mapping_at_a_low_address_is_found(tmp_path):
+    (path := tmp_path / "file").write_text("data")
+    with running(f"libc.mmap(0x20000, 4, 3, mmap.MAP_SHARED, fd := os.open('{path}', os.O_RDWR), 0); os.close(fd)") as p:
+        assert procfs.maps(p.pid)[0].path == str(path)
+        assert openers.others([key := libc.identity(str(path))]) == {key: p.pid}
