@@ -70,12 +70,16 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Whether the destination executes the program in ``prepare``. It then sends ``ready`` without waiting for images."""
 
 
+MainRoute = tuple[str, int, str, str, int, int, int, bool]
+"""A route's destination, prefix length, gateway, source address, metric, protocol and scope, and whether it has the flag ``onlink``."""
+
+
 @record(frozen=True, kw_only=True)
 class HomesNetwork(Mapped):
     """The description of home's network that a cell needs in order to reproduce it."""
 
     device: str
-    """The name of the cell's single network interface."""
+    """The name of the interface that carries the cell's packets."""
     mtu: int
     """The interface's MTU in bytes."""
     addresses: list[str]
@@ -102,6 +106,14 @@ class HomesNetwork(Mapped):
     """Protocol and port of bindings that were in use at home when the guest resumed. Only the guest can reach its sockets there."""
     private_addresses: list[str] = field(default_factory=list)
     """Addresses that the guest's sockets had, and home did not, when the guest resumed. They exist only in the cell."""
+    interfaces: list[tuple[int, str, str]] = field(default_factory=list)
+    """Index, name and hexadecimal MAC address, if any, of ``device`` and of home's other interfaces; empty from an older home."""
+    subnets: dict[str, tuple[int, str, str]] = field(default_factory=dict)
+    """For each of ``addresses``, its prefix length, its configured broadcast address if any, and the name of its interface."""
+    main_routes: list[MainRoute] = field(default_factory=list)
+    """The routes through ``device`` in home's main table, which the cell only shows."""
+    is_complete: bool = False
+    """Whether that table has no other routes, and no other interface is up except loopback."""
 
 
 @record(frozen=True, kw_only=True)

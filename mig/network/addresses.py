@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 from mig.kernel.netlink import ROUTE, Netlink, attribute, attributes, connection
 from mig.messages.migration import HomesNetwork
+from mig.network import interfaces, main_table
 
 log = logging.getLogger(__name__)
 
-_GET_LINK, _GET_ADDRESS, _GET_ROUTE, _GET_RULE = 18, 22, 26, 34
+_GET_ADDRESS, _GET_ROUTE, _GET_RULE = 22, 26, 34
 _DESTINATION, _DEVICE, _SOURCE, _UID = 1, 4, 7, 25
 _LINK_SCOPE = 253
-_LOOPBACK, _UP = 8, 1
 _V4, _V6 = socket.AF_INET, socket.AF_INET6
 _BITS: dict[int, int] = {_V4: 32, _V6: 128}
 _NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL, errno.EAGAIN)
@@ -101,43 +101,53 @@ _MULTICAST = [Prefix(_V4, 224 << 24, 3), Prefix(_V6, 0xFF << 120, 8)]
 def of_home(uid: int) -> HomesNetwork:
     """Describe home's current addresses and routes as this user sees them, without any ports."""
     with contextlib.closing(Netlink(ROUTE)) as link:
-        interfaces = {number: (name, mtu) for number, name, mtu in _interfaces(link)}
-        assigned = [(a, broadcast) for a, broadcast, ifindex in _addresses(link) if ifindex in interfaces or ifindex == 1]
+        known = {i.ifindex: i for i in interfaces.dump(link)}
+        up = {ifindex: i for ifindex, i in known.items() if i.is_up}
+        assigned = [a for a in _addresses(link) if a.ifindex in up or a.ifindex == 1]
         prefixes = sorted({*_prefixes(link)}, key=lambda p: p.length)
         if len(prefixes) > _MOST_PREFIXES:
             log.warning("home has %d routes: guests choose their source address by the %d widest", len(prefixes), _MOST_PREFIXES)
         routes = list(_routes(link, prefixes[:_MOST_PREFIXES], uid))
         loopback6 = os.path.exists("/proc/sys/net/ipv6") and _lookup(link, Prefix(socket.AF_INET6, 1, 128), 1, uid)[0] == "::1"
-    via = {ifindex for _, _, ifindex in routes if ifindex in interfaces}
-    device = next((interfaces[ifindex][0] for prefix, _, ifindex in routes if not prefix.length and ifindex in interfaces), "eth0")
+        addressed = [a.ifindex for a in assigned]
+        defaults = [ifindex for prefix, _, ifindex in routes if not prefix.length]
+        device = next((up[ifindex] for ifindex in (*defaults, *addressed) if ifindex in up), None)
+        main_routes, has_all_routes = main_table.read(link, device.ifindex if device else 0)
+    shown = sorted((i for i in known.values() if i.is_physical or i.ifindex in addressed or i == device), key=lambda i: i != device)
     return HomesNetwork(
-        device=device,
-        mtu=min([_MTU, *(interfaces[ifindex][1] for ifindex in via)]),
-        addresses=[a for a, _ in assigned],
-        broadcasts=sorted({broadcast for _, broadcast in assigned if broadcast}),
+        device=device.name if device else "eth0",
+        mtu=min([_MTU, *(up[ifindex].mtu for _, _, ifindex in routes if ifindex in up)]),
+        addresses=[a.address for a in assigned],
+        broadcasts=sorted({a.last for a in assigned if a.last}),
         routes=[(str(prefix), source) for prefix, source in condensed((prefix, source) for prefix, source, _ in routes)],
         ports=(0, 0),
         loopback6=loopback6,
+        interfaces=[(i.ifindex, i.name, i.mac) for i in shown[: interfaces.MOST]],
+        subnets={a.address: (a.length, a.broadcast, up[a.ifindex].name) for a in assigned if a.ifindex in up},
+        main_routes=main_routes,
+        is_complete=has_all_routes and list(up.values()) == [device],
     )
 
 
-def _interfaces(link: Netlink) -> Iterator[tuple[int, str, int]]:
-    """Yield index, name and MTU of each interface that is up, except loopback."""
-    for _, body in link.dump(_GET_LINK, bytes(16)):
-        _, _, number, flags, _ = struct.unpack_from("=BxHiII", body)
-        about = dict(attributes(body[16:]))
-        if flags & _UP and not flags & _LOOPBACK:
-            yield number, about[3].rstrip(b"\0").decode(), int.from_bytes(about[4], "little")
+class _Address(NamedTuple):
+    """An interface's address. ``last`` is the broadcast address of its subnet, and ``broadcast`` the configured one, if there are any."""
+
+    address: str
+    length: int
+    last: str
+    broadcast: str
+    ifindex: int
 
 
-def _addresses(link: Netlink) -> Iterator[tuple[str, str, int]]:
-    """Yield each externally usable address, its subnet's broadcast address if any, and its interface's index."""
+def _addresses(link: Netlink) -> Iterator[_Address]:
+    """Yield each externally usable address."""
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
         family, length, _, scope, ifindex = struct.unpack_from("=BBBBI", body)
         about = dict(attributes(body[8:]))
         if family in _BITS and scope < _LINK_SCOPE and (raw := about.get(2, about.get(1))):
             last = int.from_bytes(raw, "big") | (1 << 32 - length) - 1 if family == socket.AF_INET and length < 31 else 0
-            yield socket.inet_ntop(family, raw), socket.inet_ntoa(last.to_bytes(4, "big")) if last else "", ifindex
+            implied, configured = (socket.inet_ntoa(a) if any(a) else "" for a in (last.to_bytes(4, "big"), about.get(4, b"")))
+            yield _Address(socket.inet_ntop(family, raw), length, implied, configured, ifindex)
 
 
 def _prefixes(link: Netlink) -> Iterator[Prefix]:

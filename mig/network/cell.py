@@ -1,4 +1,4 @@
-"""A cell's network namespace: one TUN interface with home's addresses, through which all traffic goes home, even to 127.0.0.1 and ::1.
+"""A cell's network namespace: one TAP or TUN device with home's addresses, through which all traffic goes home, even to 127.0.0.1 and ::1.
 
 A guest thus reaches home's local services, and itself, through home. Only packets that arrive from home are delivered locally.
 """
@@ -21,25 +21,27 @@ from mig.kernel import netlink
 from mig.kernel.fullio import write_all
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.migration import HomesNetwork
-from mig.network import loopback6, portset
+from mig.network import interfaces, loopback6, main_table, portset
+from mig.network.interfaces import TUN
 from mig.network.nft import Table
 from mig.network.rules import CRIU
 
 log = logging.getLogger(__name__)
 
-TUN = "/dev/net/tun"
-_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
-_DEVICE, _NO_HEADER, _VNET_HEADER = 0x1, 0x1000, 0x4000
+_TUNSETOFFLOAD = 0x400454D0
 _CHECKSUM, _TCP4, _TCP6 = 1, 2, 4
 """The TUN offload flags: checksums and TCP segmentation are left to home."""
-_NEW_LINK, _GET_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE = 16, 18, 20, 21, 22, 24, 25
+_NEW_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE = 16, 20, 21, 22, 24, 25
 _NEW_RULE, _DEL_RULE = 32, 33
 _LINK_SCOPE = 253
 _REPLACE, _UNICAST, _BROADCAST, _UNREACHABLE = 0x100, 1, 3, 7
 _AT_ONCE = 64
 """The number of netlink messages sent in one batch, whose acknowledgments are sure to fit into the socket's buffer."""
-_UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
-"""IFF_UP, IFF_MULTICAST and the loopback interface's index. Multicast is turned off, or the kernel would send packets of its own."""
+_UP, _NOARP, _MULTICAST, _LOOPBACK = 1, 0x80, 0x1000, 1
+"""Interface flags, and the loopback interface's index. Multicast is turned off, or the kernel would send packets of its own."""
+_NODAD, _NOPREFIXROUTE, _ONLINK = 2, 0x200, 4
+_GATEWAY = socket.inet_aton("192.0.0.8")
+"""IPv4's dummy address. Without a gateway, each peer of a TAP device takes an entry in the neighbour table, which all namespaces share."""
 _HOME, _LOCAL = 100, 255
 """The routing tables for traffic to home and for local delivery."""
 QUEUE = 30000
@@ -147,14 +149,17 @@ def _configure(home: HomesNetwork) -> int:
     """Configure the current network namespace like home's, and return its TUN descriptor."""
     tun = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
     try:
-        wanted = struct.pack("16sH22x", home.device.encode()[:15], _DEVICE | _NO_HEADER | _VNET_HEADER)
+        others = {name: (ifindex, name, mac) for ifindex, name, mac in home.interfaces[: interfaces.MOST]}
         # Use the name as the kernel accepted it, because it becomes part of /proc paths.
-        device = fcntl.ioctl(tun, _TUNSETIFF, wanted)[:16].rstrip(b"\0").decode()
+        device = interfaces.attach(tun, *others.pop(home.device, (0, home.device, "")))
+        for other in others.values():
+            interfaces.add_placeholder(*other)
         fcntl.ioctl(tun, _TUNSETOFFLOAD, _CHECKSUM | _TCP4 | _TCP6)
         _settings(home, device)
         _ports(home)
         with contextlib.closing(Netlink(ROUTE)) as link:
             _apply(link, list(_tables(home, device)))
+            main_table.write(link, socket.if_nametoindex(device), [], home.main_routes)
     except BaseException:
         os.close(tun)
         raise
@@ -174,23 +179,23 @@ def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
     with netlink.within(pid):
         if home.pool != was.pool:
             _ports(home)
-        if (home.addresses, home.routes, home.mtu, home.broadcasts) == (was.addresses, was.routes, was.mtu, was.broadcasts):
+        if all(getattr(home, key) == getattr(was, key) for key in ("addresses", "routes", "mtu", "broadcasts", "subnets", "main_routes")):
             return
-        (name,) = (n for _, n in socket.if_nameindex() if n != "lo")
+        device, name = interfaces.tunnel()[:2]
         _settings(home, name)
         rules = list(_rules(socket.AF_INET6, name)) if _v6(home) and not _v6(was) else []
-        link = Netlink(ROUTE)
+        wanted, link = _addresses(home, device), Netlink(ROUTE)
     with contextlib.closing(link):
-        device, had = _had(link)
-        wanted, routes = {_parsed(a) for a in home.addresses}, _routes(home)
-        new = [(_NEW_ADDRESS, REQUEST | ACK | CREATE, _address(a, device)) for a in sorted(wanted - had)]
-        _apply(link, [_link(device, _mtu(home)), *new, *(_route(prefix, source, device) for prefix, source in routes.items())])
+        had, routes = _had(link, device), _routes(home, device)
+        new = [message for key, message in wanted.items() if key not in had]
+        _apply(link, [_link(device, _mtu(home)), *new, *routes.values()])
         _apply(link, [_broadcast(a, device) for a in home.broadcasts])
-        gone = [(_DEL_ROUTE, REQUEST | ACK, _route(p, source, device)[2]) for p, source in _routes(was).items() if p not in routes]
+        gone = [(_DEL_ROUTE, REQUEST | ACK, route[2]) for key, route in _routes(was, device).items() if key not in routes]
         gone += [(_DEL_ROUTE, REQUEST | ACK, _broadcast(a, device)[2]) for a in was.broadcasts if a not in home.broadcasts]
-        for message in [*rules, *gone, *((_DEL_ADDRESS, REQUEST | ACK, _address(a, device)) for a in had - wanted)]:
+        for message in [*rules, *gone, *((_DEL_ADDRESS, REQUEST | ACK, body) for key, body in had.items() if key not in wanted)]:
             with contextlib.suppress(FileExistsError, FileNotFoundError, ProcessLookupError):  # it is so already
                 _apply(link, [message])
+        main_table.write(link, device, was.main_routes, home.main_routes)
 
 
 def _ports(home: HomesNetwork) -> None:
@@ -201,23 +206,24 @@ def _ports(home: HomesNetwork) -> None:
     _set_sysctls("ipv4", ip_local_reserved_ports=others, ip_local_port_range=f"{ranges[0][0]} {ranges[-1][1]}")
 
 
-def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
-    """Return the index of the cell's interface, and its current addresses."""
-    device, had = 0, set()
+def _had(link: Netlink, device: int) -> dict[tuple[bytes, int], bytes]:
+    """Return the kernel's description of each address of the interface, by :func:`_identity`."""
+    had = {}
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
-        family, _, _, scope, ifindex = struct.unpack_from("=BBBBI", body)
-        if ifindex != _LOOPBACK and scope < _LINK_SCOPE:
-            about = dict(attributes(body[8:]))
-            device = ifindex
-            had.add((family, about.get(2, about.get(1, b""))))
-    if not device:
-        device = next(struct.unpack_from("=i", body, 4)[0] for _, body in link.dump(_GET_LINK, bytes(16)) if body[4] != _LOOPBACK)
-    return device, had
+        _, length, _, scope, ifindex = struct.unpack_from("=BBBBI", body)
+        if ifindex == device and scope < _LINK_SCOPE:
+            had[_identity(dict(attributes(body[8:]))[1], length)] = body
+    return had
+
+
+def _identity(address: bytes, length: int) -> tuple[bytes, int]:
+    """Return what distinguishes the addresses of an interface. Only for IPv4 does that include the prefix length."""
+    return address, length if len(address) == 4 else 0
 
 
 def _settings(home: HomesNetwork, device: str) -> None:
     """Set the cell's sysctls, so that the kernel accepts packets with home's own addresses from the interface instead of as martians."""
-    _set_sysctls(f"ipv4/conf/{device}", accept_local=1, route_localnet=1, rp_filter=0)
+    _set_sysctls(f"ipv4/conf/{device}", accept_local=1, route_localnet=1, rp_filter=0, promote_secondaries=1)
     _set_sysctls("ipv4/conf/all", rp_filter=0)
     _set_sysctls("ipv4", tcp_tw_reuse=1, ping_group_range="0 2147483647")
     if os.path.exists("/proc/sys/net/ipv6"):
@@ -247,9 +253,8 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     device = socket.if_nametoindex(name)
     yield _link(_LOOPBACK)
     yield _link(device, _mtu(home), attribute(13, struct.pack("=I", QUEUE)))
-    for a in home.addresses:
-        yield _NEW_ADDRESS, REQUEST | ACK | CREATE, _address(_parsed(a), device)
-    yield from (_route(prefix, source, device) for prefix, source in _routes(home).items())
+    yield from _addresses(home, device).values()
+    yield from _routes(home, device).values()
     yield from (_broadcast(a, device) for a in home.broadcasts)
     if has_loopback6(home):
         yield from loopback6.routes(device)
@@ -265,23 +270,43 @@ def _rules(family: int, name: str) -> Iterator[Message]:
     yield _rule(family, 2, _HOME)
     yield _rule(family, 10, _LOCAL)
     yield _rule(family, 0, _LOCAL, kind=_DEL_RULE)
+    yield _rule(family, 32766, main_table.MAIN, kind=_DEL_RULE)
 
 
-def _address(address: tuple[int, bytes], device: int) -> bytes:
-    family, raw = address
-    # IFA_F_NODAD: the address is known to be unique
-    head = struct.pack("=BBBBI", family, len(raw) * 8, 2 * (family == socket.AF_INET6), 0, device)
-    return head + attribute(2, raw) + attribute(1, raw)
+def _addresses(home: HomesNetwork, device: int) -> dict[tuple[bytes, int], Message]:
+    """Return the messages that add home's addresses in the current namespace, by :func:`_identity`.
+
+    An IPv4 address is labelled with its interface at home, under which getifaddrs(3) and ``SIOCGIFCONF`` then list it.
+    """
+    names, messages = {name for _, name in socket.if_nameindex()}, {}
+    for address in home.addresses:
+        family, raw = _parsed(address)
+        length, broadcast, label = home.subnets.get(address, (len(raw) * 8, "", ""))
+        flags = _NOPREFIXROUTE | _NODAD * (family == socket.AF_INET6)  # the address is known to be unique
+        body = struct.pack("=BB2xI", family, length, device) + attribute(2, raw) + attribute(1, raw)
+        body += attribute(8, struct.pack("=I", flags))
+        if family == socket.AF_INET and label in names:
+            body += netlink.text(3, label)
+        if broadcast:
+            body += attribute(4, socket.inet_aton(broadcast))
+        messages[_identity(raw, length)] = _NEW_ADDRESS, REQUEST | ACK | CREATE, body
+    return messages
 
 
 def _mtu(home: HomesNetwork) -> bytes:
     return attribute(4, struct.pack("=I", home.mtu))
 
 
-def _routes(home: HomesNetwork) -> dict[str, str]:
-    """Return the cell's routes as the source address by prefix, with "" where home has no route."""
+def _routes(home: HomesNetwork, device: int) -> dict[tuple[str, bool], Message]:
+    """Return the messages that add the cell's routes, by prefix and whether they have a gateway.
+
+    One with a gateway takes precedence. The other remains for ``SO_DONTROUTE``, and for the gateways in the main table.
+    """
     routes = {prefix: source for prefix, source in home.routes if not source or source in home.addresses}
-    return routes | {f"{a}/{len(_parsed(a)[1]) * 8}": a for a in home.addresses} | {"127.0.0.0/8": "127.0.0.1"}
+    wide = [prefix for prefix, source in routes.items() if "." in source and not prefix.endswith("/32")]
+    routes |= {f"{a}/{len(_parsed(a)[1]) * 8}": a for a in home.addresses} | {"127.0.0.0/8": "127.0.0.1"}
+    keys = [*((prefix, False) for prefix in routes), *((prefix, True) for prefix in wide)]
+    return {(prefix, has_gateway): _route(prefix, routes[prefix], device, has_gateway=has_gateway) for prefix, has_gateway in keys}
 
 
 def _parsed(address: str) -> tuple[int, bytes]:
@@ -290,20 +315,22 @@ def _parsed(address: str) -> tuple[int, bytes]:
 
 
 def _link(number: int, *fields: bytes) -> Message:
-    return _NEW_LINK, REQUEST | ACK, struct.pack("=BxHiII", 0, 0, number, _UP, _UP | _MULTICAST) + b"".join(fields)
+    flags = _UP if number == _LOOPBACK else _UP | _NOARP
+    return _NEW_LINK, REQUEST | ACK, struct.pack("=BxHiII", 0, 0, number, flags, flags | _MULTICAST) + b"".join(fields)
 
 
-def _route(prefix: str, source: str, device: int) -> Message:
+def _route(prefix: str, source: str, device: int, *, has_gateway: bool) -> Message:
     to, _, size = prefix.partition("/")
     family, raw = _parsed(to)
-    scope = _LINK_SCOPE if source and family == socket.AF_INET else 0
-    head = struct.pack("=8BI", family, int(size), 0, 0, _HOME, 4, scope, _UNICAST if source else _UNREACHABLE, 0)
+    scope = _LINK_SCOPE if source and family == socket.AF_INET and not has_gateway else 0
+    head = struct.pack("=8BI", family, int(size), 0, 0, _HOME, 4, scope, _UNICAST if source else _UNREACHABLE, _ONLINK * has_gateway)
     via = attribute(4, struct.pack("=I", device)) + attribute(7, _parsed(source)[1]) if source else b""
+    via += attribute(5, _GATEWAY) if has_gateway else attribute(6, struct.pack("=I", 1))  # the metric
     return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, raw) + via
 
 
 def _broadcast(address: str, device: int) -> Message:
-    """Return the route that delivers packets for this broadcast address, although the cell's own addresses have no subnet."""
+    """Return the route that delivers packets for this broadcast address, whose subnet an older home does not describe."""
     head = struct.pack("=8BI", socket.AF_INET, 32, 0, 0, _LOCAL, 4, _LINK_SCOPE, _BROADCAST, 0)
     return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, _parsed(address)[1]) + attribute(4, struct.pack("=I", device))
 

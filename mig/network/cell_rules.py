@@ -8,7 +8,7 @@ import struct
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute
 from mig.messages.migration import HomesNetwork
-from mig.network import loopback6, nft, portset
+from mig.network import interfaces, loopback6, nft, portset
 from mig.network.cell import has_loopback6
 from mig.network.rules import CRIU
 
@@ -61,7 +61,7 @@ class CellRules:
         with netlink.within(pid):
             self._table, self._link = nft.Table("mig-cell"), Netlink(ROUTE)
             self._loopback6 = has_loopback6(home)
-            device = socket.if_nameindex()[-1][1]
+            device = interfaces.tunnel().name
         t = self._table
         deaf = t.rule("into", nft.meta(nft.L4PROTO), nft.among("deaf"), nft.verdict(nft.DROP))
         dumb = t.rule("out", nft.meta(nft.L4PROTO), nft.among("deaf"), nft.verdict(nft.DROP))

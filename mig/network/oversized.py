@@ -14,13 +14,14 @@ import socket
 import struct
 from collections.abc import Callable
 
-from mig.network import datagrams
+from mig.network import datagrams, interfaces
 from mig.network.ports import Local, about, transport
 from mig.network.queue import Packet
 from mig.network.rules import OVERSIZED
 from mig.network.sockets import plain_address
 
 _CHECKSUM_AT, _NEEDS_CHECKSUM = 6, 1
+_ETH_P_IP, _ETH_P_IPV6 = 0x0800, 0x86DD
 _FIRST_S, _LAST_S = 0.002, 1.0
 """The first and the last delay, in seconds, before rereading the sockets for fragments that arrive late. The delay doubles each time."""
 
@@ -73,7 +74,9 @@ def _packet(sender: Local, to: Local, data: bytes) -> bytes:
 
 
 def deliver(device: int, packet: bytes) -> None:
-    """Write an oversized datagram's packet to a cell's TUN device, flagged so that its checksum is not verified. Raises ``OSError``."""
-    framed = struct.pack("=BBHHHH", _NEEDS_CHECKSUM, 0, 0, 0, transport(packet)[1], _CHECKSUM_AT) + packet
+    """Write an oversized datagram's packet to a cell's device, flagged so that its checksum is not verified. Raises ``OSError``."""
+    mac = interfaces.mac_address(device)
+    ethernet = struct.pack(">6s6xH", mac, _ETH_P_IPV6 if packet[0] >> 4 == 6 else _ETH_P_IP) if mac else b""
+    framed = struct.pack("=BBHHHH", _NEEDS_CHECKSUM, 0, 0, 0, len(ethernet) + transport(packet)[1], _CHECKSUM_AT) + ethernet + packet
     if os.write(device, framed) < len(framed):
         raise OSError(errno.EMSGSIZE, "the device took only a part of the packet")

@@ -53,7 +53,12 @@ enum { SOCKET_BUFFER = 1 << 20, EVENTS = 64, LOOK_MS = 4000, DOUBTFUL_LOOK_MS = 
 struct order {
 	uint64_t number;
 	char what, paused;
-	uint16_t queue, mtu, pad;
+	union {
+		struct {
+			uint16_t queue, mtu;
+		};
+		unsigned char mac[6];
+	};
 };
 
 enum { DESCRIPTORS = 4 };
@@ -228,6 +233,7 @@ static void carry_packets(struct conn *c, const struct order *order, const int *
 		return;
 	}
 	c->paused = order->paused, c->queue = order->queue, c->mtu = order->mtu;
+	memcpy(c->mac, order->mac, sizeof c->mac);
 	c->ways = n - 1;
 	memcpy(c->raw, fds + 1, c->ways * sizeof *fds);
 	pump(c);

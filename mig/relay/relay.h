@@ -47,6 +47,7 @@ struct conn {
 		uint16_t queue;
 	} forwarded[2];
 	int has_reported[2];      /* QUEUE: whether the owner has heard of a datagram that was refused, and of one that found no room */
+	unsigned char mac[6];     /* TUN: the address if it is a TAP device, else zeros */
 	int alone;                /* TUN: packets come one at a time */
 	int is_held;              /* packets or an offload's frames wait for the guest's output (output_order.c) */
 	SSL *ssl;

@@ -1,4 +1,4 @@
-/* tunnel: carries a guest's IP packets between its cell (a TUN device) and its home, over a connection of the relay.
+/* tunnel: carries a guest's IP packets between its cell (a TUN or TAP device) and its home, over a connection of the relay.
  *
  * In the stream, each packet is a struct virtio_net_hdr (10 bytes) followed by the IP packet, whose length field delimits it. At home,
  * incoming packets are read from a netfilter queue at the point where home would have received them. Outgoing packets leave through a
@@ -101,12 +101,48 @@ static void read_empty(struct conn *c)
 
 /* -- TUN ---------------------------------------------------------------------------------------------------------------------- */
 
+/* Return the size of the device's Ethernet header, which the stream omits. */
+static int link_header(const struct conn *c)
+{
+	return memcmp(c->mac, (char[ETH_ALEN]){0}, ETH_ALEN) ? ETH_HLEN : 0;
+}
+
+/* Adjust the struct virtio_net_hdr at p for a link header that is added or removed. */
+static void shift_offsets(unsigned char *p, int by)
+{
+	struct virtio_net_hdr v;
+	memcpy(&v, p, VNET);
+	v.hdr_len += v.hdr_len ? by : 0;
+	v.csum_start += v.flags & VIRTIO_NET_HDR_F_NEEDS_CSUM ? by : 0;
+	memcpy(p, &v, VNET);
+}
+
+static ssize_t read_packet(struct conn *c, unsigned char *to)
+{
+	struct ethhdr e;
+	int link = link_header(c);
+	ssize_t n = readv(c->plain, (struct iovec[]){{to, VNET}, {&e, link}, {to + VNET, PACKET - VNET}}, 3);
+	if (n <= 0)
+		return n;
+	shift_offsets(to, -link);
+	return n < VNET + link ? VNET : n - link;
+}
+
+static ssize_t write_packet(struct conn *c, unsigned char *from, const struct heads *h)
+{
+	struct ethhdr e = {.h_proto = htons(h->v6 ? ETH_P_IPV6 : ETH_P_IP)};
+	int link = link_header(c);
+	memcpy(e.h_dest, c->mac, ETH_ALEN);
+	shift_offsets(from, link);
+	return writev(c->plain, (struct iovec[]){{from, VNET}, {&e, link}, {from + VNET, h->size}}, 3);
+}
+
 static ssize_t read_tun(struct conn *c, unsigned char *to, size_t room)
 {
 	size_t n = 0;
 	int packets = 0;
 	while (room - n >= PACKET) {
-		ssize_t k = read(c->plain, to + n, PACKET);
+		ssize_t k = read_packet(c, to + n);
 		struct heads h;
 		if (k <= 0) {
 			c->alone = packets < 2;
@@ -507,7 +543,7 @@ int tunnel_answer(struct conn *c)
 			break;
 		if (c->fuse == QUEUE)
 			send_raw(c, p, &h);
-		else if (!c->paused && write(c->plain, p - VNET, VNET + h.size) < 0 && errno == EBADFD)
+		else if (!c->paused && write_packet(c, p - VNET, &h) < 0 && errno == EBADFD)
 			c->plain_end = c->plain_gone = 1; /* the cell is gone */
 		b->from += VNET + h.size, c->carried[1] += VNET + h.size;
 		moved = 1;

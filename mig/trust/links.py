@@ -330,12 +330,12 @@ def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:
     return number
 
 
-def carry_tun(ours: socket.socket, device: int) -> int:
+def carry_tun(ours: socket.socket, device: int, mac: bytes) -> int:
     """Make the relay tunnel the packets of a cell's TUN device to its home (:func:`carry_queue`); return the connection's number.
 
-    The tunnel starts paused; see :func:`pause`. Otherwise as :func:`carry_fuse`.
+    With ``mac`` it is a TAP device with that address. The tunnel starts paused; see :func:`pause`. Otherwise as :func:`carry_fuse`.
     """
-    return _carry(ours, _PACKETS.pack(_number(ours), _TUN, 1, 0, 0), [device])
+    return _carry(ours, struct.pack("=QcB6s", _number(ours), _TUN, 1, mac), [device])
 
 
 def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mtu: int) -> int:

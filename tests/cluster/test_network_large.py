@@ -61,7 +61,7 @@ s.setsockopt(263, 15, 1)  # PACKET_VNET_HDR
 for source, its in ((home, 22), (socket.inet_aton('203.0.113.9'), own), (home, own)):
     ip = struct.pack('>BxHHHBBH4s4s', 0x45, 40 + 9000, 0, 0x4000, 64, 6, 0, source, to)
     tcp = struct.pack('>HHIIBBHI', its, port, 1, 1, 0x50, 0x10, 999, 0)
-    s.sendto(struct.pack('=BBHHHH', 1, 1, 40, 1000, 20, 16) + ip + tcp + bytes(9000), (card, 0x800))
+    s.sendto(struct.pack('=BBHHHH', 1, 1, 54, 1000, 34, 16) + struct.pack('>12xH', 0x800) + ip + tcp + bytes(9000), (card, 0x800))
 print(own)
 """
 FIRST = """

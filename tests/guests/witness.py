@@ -81,6 +81,11 @@ def source_address():
         return s.getsockname()[0]
 
 
+def of_interfaces(request):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
+        return {name: fcntl.ioctl(s, request, name.encode().ljust(40, b"\0"))[16:24].hex() for _, name in socket.if_nameindex()}
+
+
 def fields(path, names):
     lines = dict(map(str.strip, line.split(":", 1)) for line in text(path).splitlines() if ":" in line)
     return {name: lines.get(name) for name in names}
@@ -99,7 +104,10 @@ def probes(fds):
     yield "scheduling", lambda: {"nice": os.nice(0), "policy": os.sched_getscheduler(0), "cpus": sorted(os.sched_getaffinity(0))}
     yield "uname", lambda: dict(zip(("system", "node", "release", "version", "machine"), os.uname(), strict=True))
     yield "hardware", lambda: fields("/proc/cpuinfo", ["model name"]) | fields("/proc/meminfo", ["MemTotal"]) | {"cpus": os.cpu_count()}
-    yield "network.interfaces", lambda: sorted(name for _, name in socket.if_nameindex())
+    yield "network.interfaces", lambda: sorted(socket.if_nameindex())
+    yield "network.mac_addresses", lambda: of_interfaces(0x8927)  # SIOCGIFHWADDR
+    yield "network.netmasks", lambda: of_interfaces(0x891B)  # SIOCGIFNETMASK
+    yield "network.routes", lambda: text("/proc/net/route")
     yield "network.own_address", lambda: socket.gethostbyname(socket.gethostname())
     yield "network.source_address", source_address
     yield "mounts", lambda: sorted(line.split()[1:3] for line in text("/proc/self/mounts").splitlines())

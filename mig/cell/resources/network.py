@@ -17,7 +17,7 @@ from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
 from mig.messages.home import Packets, Unsent
 from mig.messages.migration import HomesNetwork
-from mig.network import cell, drops, oversized, sockets
+from mig.network import cell, drops, interfaces, oversized, sockets
 from mig.network.cell_rules import CellRules
 from mig.tasks import POLL_S, all_of, lasting, poll
 from mig.trust import links
@@ -71,7 +71,7 @@ class CellNetwork:
         assert self._lent is not None
         with channel:
             self._inside = self._inside or CellRules(self._pid, self._lent)
-            self._tunnel = links.carry_tun(channel, self._device)
+            self._tunnel = links.carry_tun(channel, self._device, interfaces.mac_address(self._device))
 
     def go(self) -> None:
         """Unpause the tunnel, releasing the packets that have queued in the TUN device."""
