@@ -111,15 +111,6 @@ def test_a_list_of_locks_or_sockets_is_reported(lab: Any, command: str) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("command", "warnings"), [(["mountpoint", "/tmp"], 1), (["sh", "-c", "findmnt /tmp; findmnt /"], 1), (["df", "/tmp"], 0)]
-)
-def test_a_test_for_a_mount_point_is_reported(lab: Any, command: list[str], warnings: int) -> None:
-    said = lab.run("n1", ["mosrun", "-N", "n2", *command], 1000)
-    assert said.stdout and said.stderr.count("has run mountpoint or findmnt on n2") == warnings, said
-
-
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_foreign", [True, False])
 def test_a_part_is_warned_only_of_processes_outside_its_job(lab: Any, is_foreign: bool) -> None:
     at_home = lab.spawn("n1", ["tail", "-f", "/dev/null"])

@@ -13,8 +13,10 @@ from pathlib import Path
 from mig.cell.namespaces.processes import FOSTER
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
+from mig.cell.resources.mount_table import MountTableReads
 from mig.kernel.fanotify import ListingDetector
 from mig.kernel.tracepoints import Counter, kernel_device
+from mig.messages.migration import HomesNetwork
 from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge, without
 
@@ -32,6 +34,11 @@ _NOT_PARASITE = {"open": ' && (flags != 0 || filename.ustring != "/proc")'}
 """Omits the open of /proc by CRIU's parasite, which runs in the guest during each dump."""
 _SOCKET_TABLES = [f"/proc*/net/{name}" for name in ("tcp", "tcp6", "udp", "udp6", "unix")]
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
+_OWN_TABLES = 'filename.ustring == "/proc/net/arp" || (comm == "ip" && filename.ustring ~ "*/rt_tables")'
+"""The opens for tables that are never home's. ip(8) reads the names of routing tables only for a rule or a route outside the main one."""
+_COPIED_TABLES = 'filename.ustring == "/proc/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
+_INTERFACE_OPTIONS = {socket.SOL_SOCKET: (25, 62), socket.IPPROTO_IP: (35, 42, 46), socket.IPPROTO_IPV6: (20, 42, 46)}
+"""``SO_BINDTODEVICE``, ``SO_BINDTOIFINDEX``, and the options that can join a multicast group by an interface's index."""
 
 
 class _Lookups:
@@ -92,7 +99,7 @@ class _Lookups:
             self._counters.pop().close()
 
 
-_Detector = Counter | ListingDetector | _Lookups
+_Detector = Counter | ListingDetector | MountTableReads | _Lookups
 
 
 class CallWarnings:
@@ -183,11 +190,22 @@ class CallWarnings:
         leases = f"cmd == {fcntl.F_SETLEASE} || cmd == {fcntl.F_NOTIFY}"
         self._add(partial(Counter, "syscalls/sys_enter_fcntl", leases, cgroup=str(cgroup)), f"{what}; {_AT_HOME}")
 
-    def watch_mount_tools(self, cgroup: Path) -> None:
-        """Detect the tools by which scripts test for a mount point. Opens of the mount table would not do: runtimes read it routinely."""
-        tools = 'comm == "mountpoint" || comm == "findmnt"'
-        what = f"it has run mountpoint or findmnt on {self._node}, where they do not see home's mount points"
-        self._add(partial(Counter, "syscalls/sys_enter_exit_group", tools, cgroup=str(cgroup)), f"{what}; {_AT_HOME}")
+    def watch_mounts(self, cgroup: Path) -> None:
+        """Detect reads of the mount table."""
+        what = f"it has read the mount table on {self._node}, which does not list home's file systems"
+        self._add(partial(MountTableReads, cgroup), f"{what}; if it needs their mount points, types or devices, {_AT_HOME}")
+
+    def watch_interfaces(self, cgroup: Path, home: HomesNetwork | None) -> None:
+        """Detect uses of what the cell does not reproduce of home's interfaces and routes."""
+        is_complete = home is not None and home.is_complete
+        conditions = {"openat": _OWN_TABLES if is_complete else f"{_OWN_TABLES} || {_COPIED_TABLES}"}
+        if home is not None and not is_complete and len(home.interfaces) > 1:
+            options = (f"(level == {level:d} && optname == {name})" for level, names in _INTERFACE_OPTIONS.items() for name in names)
+            conditions["setsockopt"] = " || ".join(options)
+        what = f"it has listed or selected network interfaces or routes on {self._node}, where they are not all as at home"
+        for call, condition in conditions.items():
+            counter = partial(Counter, f"syscalls/sys_enter_{call}", f"({condition}) && {NOT_CRIU}", cgroup=str(cgroup))
+            self._add(counter, f"{what}; if it depends on them, {_AT_HOME}")
 
     def _add(self, make: Callable[[], _Detector], warning: str) -> None:
         try:

@@ -59,7 +59,8 @@ class Tracers:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
             self._calls.watch_files(cgroup, prepared.device)
-            self._calls.watch_mount_tools(cgroup)
+            self._calls.watch_mounts(cgroup)
+            self._calls.watch_interfaces(cgroup, request.network)
             try:
                 self.binds = BindCalls(cgroup)
             except OSError as e:

@@ -1,0 +1,78 @@
+"""Detect that a guest reads its cell's mount table, in which one FUSE mount stands for all of home's file systems.
+
+Runtimes (the JVM, Go, .NET) read it in every run to find their cgroup's limits, and Open MPI to find huge pages. Their other opens tell
+them from a program that wants home's mounts.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from pathlib import Path
+
+from mig.cell.resources.local_calls import NOT_CRIU
+from mig.kernel import procfs
+from mig.kernel.tracepoints import Recorder, now_ns
+
+_OPENAT = "syscalls/sys_enter_openat"
+_GRACE_NS = 200_000_000
+"""How long a living process has after its read to turn out to be a runtime."""
+
+
+def _any_of(field: str, *globs: str) -> str:
+    return "(" + " || ".join(f'{field} ~ "{glob}"' for glob in globs) + ")"
+
+
+_path = functools.partial(_any_of, "filename.ustring")
+_RUNTIME = f"({_path('/proc/*')} && {_path('*/cgroup', '*/cgroups', '*/cpuset')}) || {_path('*/openmpi-mca-params.conf')}"
+
+
+@functools.cache
+def _reads() -> str:
+    """Return the filter for the opens of a mount table.
+
+    Libraries open /proc/mounts with ``O_CLOEXEC`` to find a kernel file system, libselinux in every ls(1) if the kernel has SELinux. So
+    such an open counts only in an interpreter, which sets that flag for all files.
+    """
+    is_own = f"!(flags & {os.O_CLOEXEC})"
+    if b"selinuxfs" not in procfs.read("/proc/filesystems"):
+        is_own += f" || {_any_of('comm', 'python*', 'perl*', 'ruby*', 'node', '*.py', '*.pl', '*.rb')}"
+    in_proc = f"{_path('*/mountinfo', '/proc/*/mounts')} || ({_path('/proc/mounts')} && ({is_own}))"
+    tools = _any_of("comm", "findmnt", "mountpoint")  # they may use statmount(2) instead
+    return f"(({_path('/proc/*')} && ({in_proc})) || {_path('/etc/mtab')} || {tools}) && {NOT_CRIU}"
+
+
+class MountTableReads:
+    """The detector for the guest in ``cgroup``. The constructor raises like a :class:`Recorder`."""
+
+    def __init__(self, cgroup: Path) -> None:
+        self._readers: dict[int, int] = {}  # the time of its first read by PID
+        self._runtimes: set[int] = set()
+        self._reads = Recorder(_OPENAT, _reads(), [], cgroup=str(cgroup), pages=8)
+        try:
+            self._runtime_opens = Recorder(_OPENAT, _RUNTIME, [], cgroup=str(cgroup), pages=16)
+        except OSError:
+            self._reads.close()
+            raise
+
+    def read(self) -> bool:
+        """Return whether a process other than a runtime has read the table, or may have because records were lost."""
+        exited = {pid for pid in self._runtimes if _has_exited(pid)}  # first, so that the reads include all of theirs
+        reads, is_overrun = self._reads.take()
+        for sample in reads:
+            self._readers.setdefault(sample.pid, sample.time_ns)
+        due = {pid for pid, at in self._readers.items() if now_ns() - at > _GRACE_NS or _has_exited(pid)}
+        self._runtimes.update(sample.pid for sample in self._runtime_opens.take()[0])
+        self._readers = {pid: at for pid, at in self._readers.items() if pid not in self._runtimes}
+        self._runtimes -= exited
+        return is_overrun or not due.isdisjoint(self._readers)
+
+    def close(self) -> None:
+        """Stop detecting, and forget the reads. Idempotent."""
+        self._readers.clear()
+        self._reads.close()
+        self._runtime_opens.close()
+
+
+def _has_exited(pid: int) -> bool:
+    return procfs.state(pid) in (None, "Z")

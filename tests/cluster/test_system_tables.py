@@ -1,0 +1,33 @@
+"""A guest that looks at mounts, interfaces or routes sees home's, or gets a warning."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.mark.parametrize(("script", "warnings"), [("df /tmp", 1), ("ls -l /etc/mtab; find /etc/apt", 0)])
+def test_a_look_at_the_mount_table_is_reported(lab: Any, script: str, warnings: int) -> None:
+    said = lab.run("n1", ["mosrun", "-N", "n2", "sh", "-c", script], 1000, check=True)
+    assert said.stderr.count("has read the mount table on n2") == warnings, said
+
+
+def test_routes_and_mac_address_are_those_of_home(lab: Any) -> None:
+    command = ["sh", "-c", "ip route; ip link | grep -o 'ether [^ ]*'; python3 -Sc 'import uuid; print(uuid.getnode())'"]
+    said = lab.run("n1", ["mosrun", "-N", "n2", *command], 1000, check=True)
+    assert (said.stdout, said.stderr) == (lab.run("n1", command, 1000, check=True).stdout, "")
+
+
+def test_a_look_at_the_routing_rules_of_the_cell_is_reported(lab: Any) -> None:
+    assert "interfaces or routes on n2" in lab.run("n1", "mosrun -N n2 ip route get 127.0.0.1", 1000, check=True).stderr
+
+
+def test_so_is_a_list_of_routes_if_home_has_a_second_interface(lab: Any) -> None:
+    lab.run("n1", "ip tuntap add second mode tap && ip addr add 192.0.2.1/24 dev second && ip link set second up", check=True)
+    try:
+        lab.wait_for(lambda: "interfaces or routes on n2" in lab.run("n1", "mosrun -N n2 ip route", 1000).stderr, what="it is warned")
+    finally:
+        lab.run("n1", "ip link del second", check=True)

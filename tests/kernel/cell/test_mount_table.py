@@ -1,0 +1,39 @@
+"""A program that looks for mounts is told from one whose runtime reads the mount table routinely."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+from pathlib import Path
+
+from mig.cell.resources.mount_table import MountTableReads
+from tests.support.traced_cgroup import group
+from tests.support.waiting import until
+
+__all__ = ["group"]  # fixtures
+
+RUNTIME = "cat /proc/self/mountinfo /proc/self/cgroup"
+READERS = [
+    "df /", "mount", "findmnt", "mountpoint /", "find / -maxdepth 0 -fstype nfs", "stat -c %m /", "grep / /proc/mounts", "cat /etc/mtab",
+    "python3 -Sc \"import os; open(os.path.realpath('/etc/mtab'))\"",  # as psutil does
+    f"{RUNTIME}; df /; {RUNTIME}",
+]  # fmt: skip
+OTHERS = ["ls -l /etc/mtab", "find /etc/apt", "tar c -C /etc apt", "git --version", "python3 -Sc ''", RUNTIME]
+
+
+def command(group: Path, script: str) -> list[str]:
+    return ["sh", "-ec", f"echo $$ > {group}/cgroup.procs; {script}"]
+
+
+def test_only_programs_that_look_for_mounts_are_detected(group: Path) -> None:
+    with contextlib.closing(MountTableReads(group)):  # keeps the tracepoint registered, which is faster
+        for script in [*READERS, *OTHERS]:
+            with contextlib.closing(MountTableReads(group)) as reads:
+                subprocess.run(command(group, script), stdout=subprocess.DEVNULL, check=True)
+                assert reads.read() == (script in READERS), script
+
+
+def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
+    script = ": < /proc/mounts; read line"
+    with contextlib.closing(MountTableReads(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
+        until(reads.read, what="its read is detected")
