@@ -405,7 +405,7 @@ class HomeNetwork:
             self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
     def last_contact(self) -> float:
-        """Return the wall time of the guest's last external TCP packet: 0 for never, or now if it cannot be read."""
+        """Return the wall time of the guest's last external packet: 0 for never, or now if it cannot be read."""
         try:
             return external_contact.last(self._wires.table) if self._wires is not None else 0.0
         except OSError as e:

@@ -262,7 +262,7 @@ class Supervisor:
         text += "".join(f"; {what}" for what in dict.fromkeys(point.damaged))
         text += self._describe_old_files()
         if max(self._connected_at, self._resources.network.last_contact()) > point.taken:
-            repeats = "it was connected to the network or a service after its checkpoint, and may have repeated its requests"
+            repeats = "it was connected to the network or a service after its checkpoint, and may have repeated its requests or lost input"
             text += f"; {repeats}"
             self._exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
         await g.event("recover", "stored", reason=text, total_ms=round((time.monotonic() - began) * 1e3, 1), **{"from": where})
