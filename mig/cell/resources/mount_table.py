@@ -57,11 +57,11 @@ class MountTableReads:
 
     def read(self) -> bool:
         """Return whether a process other than a runtime has read the table, or may have because records were lost."""
-        exited = {pid for pid in self._runtimes if _has_exited(pid)}  # first, so that the reads include all of theirs
+        exited = {pid for pid in self._runtimes if procfs.has_exited(pid)}  # first, so that the reads include all of theirs
         reads, is_overrun = self._reads.take()
         for sample in reads:
             self._readers.setdefault(sample.pid, sample.time_ns)
-        due = {pid for pid, at in self._readers.items() if now_ns() - at > _GRACE_NS or _has_exited(pid)}
+        due = {pid for pid, at in self._readers.items() if now_ns() - at > _GRACE_NS or procfs.has_exited(pid)}
         self._runtimes.update(sample.pid for sample in self._runtime_opens.take()[0])
         self._readers = {pid: at for pid, at in self._readers.items() if pid not in self._runtimes}
         self._runtimes -= exited
@@ -72,7 +72,3 @@ class MountTableReads:
         self._readers.clear()
         self._reads.close()
         self._runtime_opens.close()
-
-
-def _has_exited(pid: int) -> bool:
-    return procfs.state(pid) in (None, "Z")
