@@ -13,12 +13,14 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from mig.kernel import procfs
+from mig.kernel.epolls import EVENTPOLL
 
 SOME = 4096
 """Bytes to forward when the guest waits in a call such as poll that gives no size: the capacity of a terminal line."""
 O_NONBLOCK, O_ASYNC, O_ACCMODE = 0o4000, 0o20000, 3
 _POLLIN = 0x001 | 0x040  # POLLIN, POLLRDNORM; EPOLL's bits are the same
-_MAX_POLLED = 1024  # descriptors of one poll or select that we look at
+_WATCHED = re.compile(rb"^tfd: +(\d+) events: +(\w+)", re.M)
+_MAX_POLLED = 1 << 16  # descriptors of one poll or select that we look at
 
 READ, POLL, READV, SELECT, SENDFILE, RESTART, EPOLL_WAIT = 0, 7, 19, 23, 40, 219, 232
 PSELECT6, PPOLL, SPLICE, TEE, EPOLL_PWAIT, PREADV2, EPOLL_PWAIT2 = 270, 271, 275, 276, 281, 327, 441
@@ -68,27 +70,28 @@ def waiting(pids: Iterable[int], matches: Matches) -> Iterator[Demand]:
     """Yield each wait of a thread of ``pids`` on a matching descriptor, skipping processes that exit meanwhile."""
     for pid in map(procfs.live_thread, pids):
         with contextlib.suppress(*_GONE):
-            fds = _descriptors(pid, matches)
-            if not fds:
+            targets = procfs.targets([pid]).get(pid, {})
+            if not (fds := _descriptors(pid, targets, matches)):
                 continue
+            readable = _with_epolls(pid, set(fds), [fd for fd, target in targets.items() if target == EVENTPOLL])
             for tid in os.listdir(f"/proc/{pid}/task"):
                 with contextlib.suppress(*_GONE):
-                    count = _waits(pid, int(tid), set(fds))
+                    count = _waits(pid, int(tid), readable)
                     if count:
                         yield Demand(count, int(tid), _sleeps(pid, int(tid)))
             if any(flags & (O_NONBLOCK | O_ASYNC) for flags in fds.values()):
                 yield Demand(SOME)
 
 
-def _descriptors(pid: int, matches: Matches) -> dict[int, int]:
+def _descriptors(pid: int, targets: dict[int, str], matches: Matches) -> dict[int, int]:
     """Return the flags of the matching readable descriptors, by descriptor number."""
     found = {}
-    for name in os.listdir(f"/proc/{pid}/fd"):
+    for fd, target in targets.items():
         with contextlib.suppress(*_GONE):
-            if matches(pid, int(name), procfs.readlink(f"/proc/{pid}/fd/{name}")):
-                flags = _fdinfo_flags(pid, int(name))
+            if matches(pid, fd, target):
+                flags = _fdinfo_flags(pid, fd)
                 if flags & O_ACCMODE != os.O_WRONLY:
-                    found[int(name)] = flags
+                    found[fd] = flags
     return found
 
 
@@ -107,7 +110,7 @@ def _waits(pid: int, tid: int, fds: set[int]) -> int:
     nr, a = call.nr, call.args
     if nr == READ:
         return a[2] if _fd(a[0]) in fds else 0
-    if nr in (READV, PREADV2, TEE):
+    if nr in (READV, PREADV2, TEE, EPOLL_WAIT, EPOLL_PWAIT, EPOLL_PWAIT2):
         return SOME if _fd(a[0]) in fds else 0
     if nr == SPLICE:
         return a[4] if _fd(a[0]) in fds else 0
@@ -117,8 +120,6 @@ def _waits(pid: int, tid: int, fds: set[int]) -> int:
         return SOME if _in_poll(pid, a[0], a[1], fds) else 0
     if nr in (SELECT, PSELECT6):
         return SOME if _in_select(pid, a[1], _fd(a[0]), fds) else 0
-    if nr in (EPOLL_WAIT, EPOLL_PWAIT, EPOLL_PWAIT2):
-        return SOME if _in_epoll(pid, _fd(a[0]), fds) else 0
     return 0
 
 
@@ -151,11 +152,13 @@ def _in_select(pid: int, address: int, n: int, fds: set[int]) -> bool:
     return any(fd < n and bits >> fd & 1 for fd in fds)
 
 
-def _in_epoll(pid: int, epoll: int, fds: set[int]) -> bool:
-    with open(f"/proc/{pid}/fdinfo/{epoll}") as f:
-        for line in f:
-            if line.startswith("tfd:"):
-                words = line.split()
-                if int(words[1]) in fds and int(words[3], 16) & _POLLIN:
-                    return True
-    return False
+def _with_epolls(pid: int, fds: set[int], epolls: list[int]) -> set[int]:
+    """Return ``fds`` and those of ``epolls`` that become readable with them. One event loop may be nested in another."""
+    watched = {}
+    for epoll in epolls:
+        with contextlib.suppress(*_GONE):
+            entries = _WATCHED.findall(procfs.read(f"/proc/{pid}/fdinfo/{epoll}"))
+            watched[epoll] = {int(fd) for fd, events in entries if int(events, 16) & _POLLIN}
+    while more := {epoll for epoll, its in watched.items() if its & fds} - fds:
+        fds = fds | more
+    return fds

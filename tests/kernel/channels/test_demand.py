@@ -21,6 +21,8 @@ WAITS = {
     "import select; p = select.poll(); p.register(0, select.POLLIN); p.poll()": SOME,
     "import select; select.select([5, 0], [], [])": SOME,
     "import select; e = select.epoll(); e.register(0, select.EPOLLIN); e.poll()": SOME,
+    "import select; e = select.epoll(); e.register(0, select.EPOLLIN); select.select([e], [], [])": SOME,
+    "import select; e, f = select.epoll(), select.epoll(); e.register(0, select.EPOLLIN); f.register(e, select.EPOLLIN); f.poll()": SOME,
     "import threading; threading.Thread(target=os.read, args=(0, 77)).start(); time.sleep(100)": 77,
     "os.read(os.dup2(0, 9), 55)": 55,
     "os.set_blocking(0, False); time.sleep(100)": SOME,
