@@ -36,7 +36,7 @@ class OutsideHolders:
             else:
                 self._want_files(m)
         if self._by_name or self._by_file or self._unlinked:
-            self._scan_descriptors()
+            self._scan_descriptors(None if guest else members[0])
         if self._memory or self._read_only:
             self._scan_maps()
 
@@ -76,17 +76,30 @@ class OutsideHolders:
             if name.isdigit() and int(name) not in self._inside:
                 yield int(name)
 
-    def _scan_descriptors(self) -> None:
+    def _scan_descriptors(self, root: Member | None) -> None:
+        """The ancestors and the session of ``root`` are read with more care, as the likely holders of what it has inherited."""
         wanted = {*self._by_name, *self._by_file, *self._unlinked}
         paths = {target for target in wanted if target.startswith("/")}
         has_any_holder = not paths.isdisjoint([*self._by_name, *self._unlinked])
-        for pid, targets in open_files.scan(self._inside, named=bool(paths), file_servers=has_any_holder):
-            if not wanted.isdisjoint(targets.values()):
-                for fd, target in targets.items():
-                    with contextlib.suppress(OSError):  # closed meanwhile
-                        self._found(pid, fd, target)
+
+        def search(pid: int, targets: dict[int, str]) -> None:
+            for fd, target in () if wanted.isdisjoint(targets.values()) else targets.items():
+                with contextlib.suppress(OSError):  # closed meanwhile
+                    self._found(pid, fd, target)
+
+        def is_relative(pid: int) -> bool:
+            return root is not None and (pid in ancestors or _session(pid) == root.sid)
+
+        ancestors = _ancestors(root) if root else set()
+        for pid, targets in open_files.scan(self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative):
+            search(pid, targets)
             if self._ptys:
                 self._found_terminal(pid)
+        if root and root.ppid not in self._inside:
+            for tid, targets in procfs.targets(open_files.threads_with_own_table(root.ppid)).items():
+                search(tid, targets)
+        for holders in (*self.held.values(), *self.same.values(), *self.mapped.values()):
+            holders[:] = dict.fromkeys(holders)
 
     def _found(self, pid: int, fd: int, target: str) -> None:
         if target in self._unlinked:
@@ -142,6 +155,22 @@ class OutsideHolders:
                         self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
             except OSError:
                 continue  # it ended, or is not ours to look at
+
+
+def _ancestors(root: Member) -> set[int]:
+    found, pid = set(), root.ppid
+    with contextlib.suppress(ProcessLookupError):
+        while pid and pid not in found:
+            found.add(pid)
+            pid = procfs.stat(pid).ppid
+    return found
+
+
+def _session(pid: int) -> int:
+    try:
+        return os.getsid(pid)
+    except OSError:
+        return -1
 
 
 def deleted(f: OpenFile) -> bool:

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
 
-from mig.kernel import procfs
-from mig.kernel.idle_cache import IdleCache
+from mig.kernel import libc, procfs
+from mig.kernel.idle_cache import IdleCache, cpu_ns
 from mig.process_names import NAMES, STANDBY
 
 _FILE_SERVER = NAMES["mig.agent.fileserver"]
+_MAX_PASSES, _EQUAL_PASSES = 64, 12
+"""The most reads of a running process's descriptors, and the number of equal ones in a row which shows that it leaves them alone."""
 
 
 class _Table(NamedTuple):
     read_at: float  # monotonic
+    cpu_ns: int
     unnamed: dict[int, str]  # pipes, sockets and anonymous inodes, whose link targets never change
     named: dict[int, str]
     is_file_server: bool = False
 
 
 def _read(pid: int) -> _Table:
-    table = _Table(time.monotonic(), {}, {})
+    table = _Table(time.monotonic(), cpu_ns(pid), {}, {})
     if (name := procfs.comm(pid)) in (STANDBY, _FILE_SERVER) and procfs.status(pid).uids[0] == 0:
         return table._replace(is_file_server=name == _FILE_SERVER)
     for fd, target in procfs.targets([pid]).get(pid, {}).items():
@@ -33,11 +37,16 @@ def _read(pid: int) -> _Table:
 _tables = IdleCache(_read)
 
 
-def scan(but: Container[int], *, named: bool, file_servers: bool = False) -> Iterator[tuple[int, dict[int, str]]]:
+def scan(
+    but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False
+) -> Iterator[tuple[int, dict[int, str]]]:
     """Yield the PID and the link targets of all processes ``but`` these. Blocking. The caller must not change them.
 
     Paths are included only if ``named``, and ``file_servers`` only on request. Those have a descriptor for each file that they cache, and
     a guest's agent has the ones that it shares.
+
+    One pass misses a descriptor that is renumbered meanwhile, as by each redirection in a shell. So a process that ``is_likely`` to have
+    what the caller seeks is yielded again, until it has slept through a whole pass and the caller's use of it.
     """
     began = time.monotonic()
     for pid, table in _tables.scan(but):
@@ -47,6 +56,32 @@ def scan(but: Container[int], *, named: bool, file_servers: bool = False) -> Ite
             yield pid, table.unnamed | (table.named if table.read_at >= began else _present_names(pid, table))
         else:
             yield pid, table.unnamed
+        if is_likely(pid) and not table.is_file_server and _has_run(pid, table.cpu_ns):
+            yield from ((pid, targets) for targets in _reread(pid))
+
+
+def _has_run(pid: int, used_ns: int) -> bool:
+    return procfs.state(pid) == "R" or cpu_ns(pid) != used_ns  # in this order: a sleeper's clock is exact
+
+
+def _reread(pid: int) -> Iterator[dict[int, str]]:
+    last, equal = None, 0
+    for _ in range(_MAX_PASSES):
+        used = cpu_ns(pid)
+        yield (targets := procfs.targets([pid]).get(pid, {}))
+        last, equal = targets, equal + 1 if targets == last else 1
+        if equal == _EQUAL_PASSES or not _has_run(pid, used):
+            return
+
+
+def threads_with_own_table(pid: int) -> Iterator[int]:
+    """Yield the threads of a process whose descriptors /proc/PID does not show, because they have unshared them."""
+    with contextlib.suppress(OSError):  # it has exited
+        first = procfs.live_thread(pid)
+        for tid in procfs.threads(pid):
+            with contextlib.suppress(ProcessLookupError):
+                if tid not in (pid, first) and libc.kcmp(first, tid, libc.KCMP_FILES):
+                    yield tid
 
 
 def _present_names(pid: int, table: _Table) -> dict[int, str]:

@@ -12,6 +12,7 @@ import pytest
 from omdiscd.load.procscan import ProcessTable
 
 from mig.homefs.undo.rollback import retained_dirs
+from mig.inspect.facts import gather
 from mig.kernel import filelocks, idle_cache, libc, open_files, openers, pidfd, procfs
 from tests.support.kernel.inspection import running
 from tests.support.waiting import until
@@ -87,3 +88,45 @@ def test_a_mapping_at_a_low_address_is_found(tmp_path):
     with running(f"libc.mmap(0x20000, 4, 3, mmap.MAP_SHARED, fd := os.open('{path}', os.O_RDWR), 0); os.close(fd)") as p:
         assert procfs.maps(p.pid)[0].path == str(path)
         assert openers.others([key := libc.identity(str(path))]) == {key: p.pid}
+
+
+def test_a_shell_that_redirects_during_the_scan_is_found_to_share_its_output_and_input(tmp_path, monkeypatch):
+    loop = "while read; do { echo >&2; read -u 3; } 3<&0 </dev/null >/dev/null; echo >&2; done"
+    script = f"exec >{tmp_path}/out; sleep 600 <&0 & echo $! >&2; {loop}"
+    listdir, left = os.listdir, [*range(5)]
+
+    def step():
+        shell.stdin.write(b"\n")
+        shell.stderr.readline()
+
+    def listdir_before_a_redirection(path):
+        if not isinstance(path, int) or os.readlink(f"/proc/self/fd/{path}") != f"/proc/{shell.pid}/fd" or not left:
+            return listdir(path)
+        if left.pop(0):
+            step()  # out of the last one
+        names = listdir(path)
+        step()
+        return names
+
+    with subprocess.Popen(["bash", "-c", script], 0, stdin=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True) as shell:
+        try:
+            wait_until_asleep(job := int(shell.stderr.readline()))
+            monkeypatch.setattr(os, "listdir", listdir_before_a_redirection)
+            facts = gather(job)
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
+    assert [file.fd for file in facts.shared_files] == [1] and [e.shared for e in facts.externals if e.dir == "r"] == [True]
+
+
+def test_a_parents_thread_with_its_own_descriptors_shares_an_offset(tmp_path):
+    code = f"""
+import subprocess, threading
+def start():
+    libc.unshare(0x400)  # CLONE_FILES
+    out = open("{tmp_path}/out", "w")
+    print(subprocess.Popen(["sleep", "600"], stdout=out).pid, flush=True)
+    time.sleep(600)
+threading.Thread(target=start).start()
+"""
+    with running(code, stdout=subprocess.PIPE) as p:
+        assert [file.fd for file in gather(int(p.stdout.readline())).shared_files] == [1]
