@@ -57,3 +57,21 @@ def test_it_is_refused_with_its_reason_and_hinders_no_other_move(run, kind, reas
         migrate $it n2; migrate $other n2; kill $it $other; wait
     """)
     assert reason in done.stderr and "moved from n1 to n2" in done.stdout, done.stderr
+
+
+def test_the_use_of_an_offset_by_a_holder_that_no_scan_finds_is_reported(run):
+    code = """
+import os, socket
+from subprocess import PIPE, Popen
+out, (a, b) = os.open("out", os.O_WRONLY | os.O_CREAT), socket.socketpair()
+socket.send_fds(a, [b"x"], [out])
+script = "read x; exec mosrun -N n2 sh -c 'echo guest; echo >&2; read x'"
+with Popen(script, 0, shell=True, stdin=PIPE, stdout=out, stderr=PIPE) as job:
+    os.close(out)
+    job.stdin.write(b"\\n")
+    job.stderr.readline()
+    os.write(socket.recv_fds(b, 1, 1)[1][0], b"home\\n")
+    print(job.communicate(b"\\n")[1].decode(), job.returncode)
+"""
+    said = run(["/usr/bin/python3", "-Sc", code]).stdout
+    assert f"its offset in {AT}/out" in said and said.endswith(" 74\n")

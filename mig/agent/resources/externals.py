@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.agent.listener import KeeperListener
+from mig.agent.resources import private_offsets
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_output import HomeOutput
 from mig.channels.home_pipe import HomePipe, home_pipe
@@ -65,6 +66,7 @@ class Externals:
         """The controlling terminal among them."""
         self._files: dict[int, int] = {}  # index of a shared file -> our copy of its descriptor
         self._left_at: dict[int, int] = {}
+        self._private: list[procfs.Descriptor] = []
         self._passed: dict[int, dict[int, int]] = {}  # bytes transferred, by mark and service connection
         self.semaphores = HomeSemaphores(self)
         self.unaware: dict[int, bool] = {}
@@ -296,8 +298,13 @@ class Externals:
         return any(missed)
 
     def record_offsets(self) -> None:
-        """Record the offsets of the shared open files, while the guest is frozen for its first move."""
+        """Record the offsets of the shared open files and the standard streams, while the guest is frozen for its first move."""
         self._left_at = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._files.items()}
+        self._private = private_offsets.read(self.pid, self._files.values())
+
+    def check_offsets(self) -> set[str]:
+        """See :func:`private_offsets.losses`."""
+        return private_offsets.losses(self.pid, self._private)
 
     def set_positions(self, positions: dict[int, int]) -> None:
         """Apply the final offsets of a guest to which an older keeper gave private offsets for its shared open files.

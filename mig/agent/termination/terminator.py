@@ -60,6 +60,7 @@ class Terminator:
         with g.reporting_errors():
             self._children.check_pids()
             self._children.check_signals()
+            losses.report(*externals.check_offsets())
         for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
         is_cut_off = not status and externals.missed_sigpipe(lambda text: self._report.warn(text, unreliable=False))
