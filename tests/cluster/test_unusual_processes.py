@@ -75,3 +75,9 @@ with Popen(script, 0, shell=True, stdin=PIPE, stdout=out, stderr=PIPE) as job:
 """
     said = run(["/usr/bin/python3", "-Sc", code]).stdout
     assert f"its offset in {AT}/out" in said and said.endswith(" 74\n")
+
+
+def test_a_named_pipe_and_a_link_are_made_below_a_long_path(run):
+    code = "os.chdir(directory); os.mkfifo('pipe'); os.symlink('.', 'link'); print(Path('link/pipe').is_fifo())"
+    done = run(f"mosrun -N n2 {unusual('deep', code)}")
+    assert (done.stdout, done.stderr) == ("True\n", "")

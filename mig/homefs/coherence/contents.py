@@ -33,7 +33,7 @@ from mig.homefs.guest import Key
 from mig.homefs.node import Version
 from mig.homefs.special.programs import RunningPrograms, is_binary
 from mig.homefs.threads import Once
-from mig.kernel import openers
+from mig.kernel import openers, procfs
 
 log = logging.getLogger(__name__)
 
@@ -384,7 +384,7 @@ class SharingTracker:
                     use.lease = -1
                     self._watch(use, fd, maybe_others=lambda: False)
                     use.opened_for_writing(UNKNOWN, time.monotonic())
-                    path = os.readlink(f"/proc/self/fd/{fd}")
+                    path = procfs.readlink(f"/proc/self/fd/{fd}")
                     try:
                         release = partial(_release_lease, os.dup(fd))  # a duplicate: the guest may close its own meanwhile
                     except OSError:  # EMFILE
@@ -429,7 +429,7 @@ class SharingTracker:
             with self._lock:
                 use.opened_for_reading(now := time.monotonic())
                 use.scanned_at = now
-        path = os.readlink(f"/proc/self/fd/{e.fd}")
+        path = procfs.readlink(f"/proc/self/fd/{e.fd}")
 
         def allow() -> None:
             done()

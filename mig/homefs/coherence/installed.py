@@ -15,6 +15,7 @@ import time
 from mig.homefs.node import Node
 from mig.homefs.node_index import ROOT_ID
 from mig.homefs.special.code_files import is_code
+from mig.kernel import procfs
 
 QUIET_S = 600.0
 """Seconds for which a file or directory must have been unchanged."""
@@ -57,7 +58,7 @@ def is_widely_read(fd: int) -> bool:
     These are root's libraries, and its files in system directories except for data that has changed lately.  The interpreter's libraries
     count whoever owns them: dlopen(3) keeps the interpreter lock, which the server needs to permit its own open.
     """
-    path = os.readlink(b"/proc/self/fd/%d" % fd)
+    path = os.fsencode(procfs.readlink(f"/proc/self/fd/{fd}"))
     if _LIBRARY.match(path):
         return not os.fstat(fd).st_uid or path.startswith(_INTERPRETER)
     if not _SYSTEM.match(path) or (st := os.fstat(fd)).st_uid:

@@ -20,6 +20,7 @@ from mig.homefs.callers import OVERWROTE_END, REPORT_BURST, REPORT_INTERVAL_S, S
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, Request
+from mig.kernel import procfs
 
 _MAX_BUCKETS = 4096
 
@@ -66,7 +67,7 @@ class AppendLayer:
         if f.node not in self._torn:
             self._torn.add(f.node)
             with contextlib.suppress(FileNotFoundError):  # the mount has ended
-                self._o.warn(ioctls.describe_split_append(os.readlink(f"/proc/self/fd/{f.fd}")))
+                self._o.warn(ioctls.describe_split_append(procfs.readlink(f"/proc/self/fd/{f.fd}")))
 
     def _take_token(self, bucket: tuple[int, int]) -> bool:
         now = time.monotonic()

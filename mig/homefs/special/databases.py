@@ -15,6 +15,7 @@ from mig.homefs import protocol as p
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.node import Node
+from mig.kernel import procfs
 
 _HEADER = b"SQLite format 3\0"
 _SALT = 0x5A17 << 48
@@ -71,7 +72,7 @@ class Databases:
         found: Origins = {}
         for f in sorted(handles.files.copy().values(), key=lambda f: not f.salt):  # a restored connection counts last
             with contextlib.suppress(OSError):  # released meanwhile
-                path = os.readlink(f"/proc/self/fd/{f.fd}")
+                path = procfs.readlink(f"/proc/self/fd/{f.fd}")
                 if _may_be_connection(f.flags) and not f.generated and _is_database(os.fsencode(path), f.fd):
                     found[f.key] = self._device if f.salt else self._restored.get(f.key, self._device), path
         for key in self._recorded | self._restored.keys():
@@ -103,5 +104,5 @@ def split_owners(handles: HandleTable) -> list[str]:
     for f in files:
         if f.salt and f.key in restored:
             with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                paths.add(os.readlink(f"/proc/self/fd/{f.fd}"))
+                paths.add(procfs.readlink(f"/proc/self/fd/{f.fd}"))
     return sorted(paths)

@@ -30,7 +30,7 @@ from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import AT_OFFSET, AT_POSITION, STALE_OFFSET, AskCaller
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import Deferred, Operations, Request
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class Description:
     @property
     def name(self) -> str:
         """The file's path, for messages."""
-        return os.readlink(f"/proc/self/fd/{self.fd}")
+        return procfs.readlink(f"/proc/self/fd/{self.fd}")
 
     def tell(self) -> int:
         """Return the file position at home."""

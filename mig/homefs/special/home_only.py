@@ -20,6 +20,7 @@ from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCalle
 from mig.homefs.guest import Key
 from mig.homefs.node import Node
 from mig.homefs.operations import Deferred, Operations, Request
+from mig.kernel import procfs
 
 POLL_S = 0.2, 2.0
 """Initial and maximum seconds between checks whether a directory that stays open has been locked."""
@@ -69,7 +70,7 @@ class HomeOnlyLayer:
     def _own(self, node: Node) -> None:
         self._o.nodes.own_pipes.add(node.key)
         link = f"/proc/{os.getpid()}/fd/{node.fd}"
-        self._on_own_pipe(node.key, [link, os.readlink(f"/proc/self/fd/{node.fd}")])
+        self._on_own_pipe(node.key, [link, procfs.readlink(f"/proc/self/fd/{node.fd}")])
 
     def _lookup(self, r: Request, inner: Do) -> bytes | int | Deferred:
         node = self._pipe(reply := inner(r))

@@ -15,6 +15,7 @@ from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import LINKS_TO_PROC, LINKS_TO_ROOT, AskCaller
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, Request
+from mig.kernel import procfs
 
 _TARGET = re.compile(rb"/+(proc(?:/([1-9]\d{0,6})(?:/.*)?)?)?", re.DOTALL)
 
@@ -36,7 +37,7 @@ class ProcLinkLayer:
         if not isinstance(target, bytes) or (b"proc" not in target.split(b"/") and target.strip(b"./")):
             return target
         node, tid = self._o.nodes.get(r.node), r.pid
-        directory = b"/" if target.startswith(b"/") else os.path.dirname(os.readlink(b"/proc/self/fd/%d" % node.fd))
+        directory = b"/" if target.startswith(b"/") else os.path.dirname(os.fsencode(procfs.readlink(f"/proc/self/fd/{node.fd}")))
         if (found := _TARGET.fullmatch(os.path.normpath(os.path.join(directory, target)))) is None:
             return target
         self.is_any_cached = True
