@@ -6,10 +6,10 @@ import contextlib
 import os
 import re
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
-from mig.kernel import epolls, libc, mounts, open_files, procfs
+from mig.kernel import epolls, libc, mounts, open_files, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
 
@@ -71,11 +71,6 @@ class OutsideHolders:
                 self._memory.add(f.place)
                 self._unlinked.setdefault(f.target, set()).add(f.place)
 
-    def _outside(self) -> Iterator[int]:
-        for name in os.listdir("/proc"):
-            if name.isdigit() and int(name) not in self._inside:
-                yield int(name)
-
     def _scan_descriptors(self, root: Member | None) -> None:
         """The ancestors and the session of ``root`` are read with more care, as the likely holders of what it has inherited."""
         wanted = {*self._by_name, *self._by_file, *self._unlinked}
@@ -90,7 +85,7 @@ class OutsideHolders:
         def is_relative(pid: int) -> bool:
             return root is not None and (pid in ancestors or _session(pid) == root.sid)
 
-        ancestors = _ancestors(root) if root else set()
+        ancestors = process_scan.ancestors(root.pid) if root else set()
         for pid, targets in open_files.scan(self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative):
             search(pid, targets)
             if self._ptys:
@@ -145,7 +140,7 @@ class OutsideHolders:
         return not (ours and theirs) or ours == theirs
 
     def _scan_maps(self) -> None:
-        for pid in self._outside():
+        for pid in process_scan.pids(self._inside):
             try:
                 with open(f"/proc/{procfs.live_thread(pid)}/maps", "rb") as f:
                     text = f.read()
@@ -155,15 +150,6 @@ class OutsideHolders:
                         self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
             except OSError:
                 continue  # it ended, or is not ours to look at
-
-
-def _ancestors(root: Member) -> set[int]:
-    found, pid = set(), root.ppid
-    with contextlib.suppress(ProcessLookupError):
-        while pid and pid not in found:
-            found.add(pid)
-            pid = procfs.stat(pid).ppid
-    return found
 
 
 def _session(pid: int) -> int:

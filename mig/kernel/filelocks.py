@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
 
-from mig.kernel import libc, procfs, syscalls
+from mig.kernel import libc, process_scan, procfs, syscalls
 
 F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
 LAST = (1 << 63) - 1
@@ -113,8 +113,8 @@ def holders(fds: Collection[int], but: Collection[int]) -> dict[int, tuple[int, 
     by_target: dict[str, list[int]] = {}
     for fd in fds:
         by_target.setdefault(procfs.readlink(f"/proc/self/fd/{fd}"), []).append(fd)
-    pids = {int(name) for name in os.listdir("/proc") if fds and name.isdigit()} - {me, *but}
-    for pid, its in procfs.targets(pids).items():
+    for pid in process_scan.pids({me, *but}) if fds else ():
+        its = procfs.targets([pid]).get(pid, {})
         out |= {fd: (pid, theirs) for theirs, target in its.items() for fd in by_target.get(target, ()) if is_shared(fd, pid, theirs)}
     return out
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
 
 from mig.kernel import libc, procfs
-from mig.kernel.idle_cache import IdleCache, cpu_ns
+from mig.kernel.process_scan import IdleCache, cpu_ns
 from mig.process_names import NAMES, STANDBY
 
 _FILE_SERVER = NAMES["mig.agent.fileserver"]

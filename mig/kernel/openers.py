@@ -19,7 +19,7 @@ import time
 from collections.abc import Collection
 from struct import Struct
 
-from mig.kernel import libc, procfs
+from mig.kernel import libc, process_scan, procfs
 from mig.kernel.libc import oserror
 from mig.records import record
 
@@ -258,7 +258,7 @@ def others(
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
-    for pid in only or [int(name) for name in os.listdir("/proc") if name.isdigit()]:
+    for pid in only or process_scan.pids(but):
         if pid in but:
             continue
         try:

@@ -22,7 +22,7 @@ from mig.checkpoints import disk
 from mig.errors import MigError
 from mig.kernel import pidfd, priority, procfs
 from mig.kernel.fullio import pwrite_all
-from mig.kernel.idle_cache import IdleCache
+from mig.kernel.process_scan import IdleCache
 from mig.model import ProcessId
 from mig.pids import ranges
 from mig.pids.ranges import PidRange

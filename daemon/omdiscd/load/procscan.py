@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import field
 
 from mig.kernel import procfs
-from mig.kernel.idle_cache import cpu_ns
+from mig.kernel.process_scan import cpu_ns
 from mig.records import record
 
 PAGE = os.sysconf("SC_PAGE_SIZE")

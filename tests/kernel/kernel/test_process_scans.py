@@ -13,7 +13,7 @@ from omdiscd.load.procscan import ProcessTable
 
 from mig.homefs.undo.rollback import retained_dirs
 from mig.inspect.facts import gather
-from mig.kernel import filelocks, idle_cache, libc, open_files, openers, pidfd, procfs
+from mig.kernel import filelocks, libc, open_files, openers, pidfd, process_scan, procfs
 from tests.support.kernel.inspection import running
 from tests.support.waiting import until
 
@@ -23,7 +23,7 @@ _CLOCK_NANOSLEEP = 230
 
 def wait_until_asleep(pid):
     until(lambda: (call := procfs.syscall(pid, pid)) is not None and call.nr == _CLOCK_NANOSLEEP, "it does not sleep")
-    time.sleep(2 * idle_cache.TICKS_S)
+    time.sleep(2 * process_scan.TICKS_S)
 
 
 @contextlib.contextmanager
@@ -35,7 +35,7 @@ def unusual(kind, code, directory, **options):
 
 
 def test_a_process_is_read_again_only_when_it_has_run():
-    cache = idle_cache.IdleCache(lambda pid: object())
+    cache = process_scan.IdleCache(lambda pid: object())
     with running("import signal; signal.signal(signal.SIGUSR1, lambda *_: libc.prctl(15, b'woken'))") as p:
         wait_until_asleep(p.pid)
         first = dict(cache.scan())[p.pid]
@@ -130,3 +130,23 @@ threading.Thread(target=start).start()
 """
     with running(code, stdout=subprocess.PIPE) as p:
         assert [file.fd for file in gather(int(p.stdout.readline())).shared_files] == [1]
+
+
+def test_a_holder_that_forks_and_exits_during_the_scan_is_found_in_its_child(tmp_path, monkeypatch):
+    listdir = os.listdir
+
+    def listdir_before_the_fork(path):
+        names = listdir(path)
+        if path == "/proc" and shell.returncode is None:
+            shell.stdin.close()
+            shell.wait()
+        return names
+
+    script = f"exec >{tmp_path}/out; sleep 600 & echo $! >&2; read; sleep 600 &"
+    with subprocess.Popen(["bash", "-c", script], stdin=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True) as shell:
+        try:
+            wait_until_asleep(job := int(shell.stderr.readline()))
+            monkeypatch.setattr(os, "listdir", listdir_before_the_fork)
+            assert [file.fd for file in gather(job).shared_files] == [1]
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A cache for scans of all processes, which reads /proc only for those that have run since the last scan.
+"""Scans of all processes, and a cache with which they read /proc only for those that have run since the last scan.
 
 Most of a desktop's processes sleep. A process's descriptors and threads change only while it runs, and its CPU clock shows that with
 one system call, where its descriptors need one each.
@@ -6,16 +6,41 @@ one system call, where its descriptors need one each.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable, Container, Iterator
 from typing import Generic, TypeVar
 
+from mig.kernel import procfs
+
 T = TypeVar("T")
 
 _CPUCLOCK_SCHED = 2
+_MAX_LISTINGS = 16
 TICKS_S = 0.02
 """Seconds after which the clock of a process that runs all the time is sure to have advanced."""
+
+
+def pids(but: Container[int] = ()) -> Iterator[int]:
+    """Yield all processes ``but`` these, and then those that others have forked meanwhile, to which they may have left their files."""
+    seen: set[str] = set()
+    for is_late in range(_MAX_LISTINGS):
+        if not (new := [name for name in os.listdir("/proc") if name.isdigit() and name not in seen]):
+            return
+        seen.update(new)
+        for pid in map(int, new):
+            if pid not in but and not (is_late and any(p in but for p in ancestors(pid))):
+                yield pid
+
+
+def ancestors(pid: int) -> set[int]:
+    """Return the ancestors of a process, as far as they are in our PID namespace and do not exit meanwhile."""
+    found: set[int] = set()
+    with contextlib.suppress(ProcessLookupError):
+        while (pid := procfs.stat(pid).ppid) and pid not in found:
+            found.add(pid)
+    return found
 
 
 def cpu_ns(pid: int) -> int:
@@ -37,9 +62,7 @@ class IdleCache(Generic[T]):
     def scan(self, but: Container[int] = ()) -> Iterator[tuple[int, T]]:
         """Yield the PID and the result of all processes ``but`` these. Those that exit or may not be read are left out."""
         before, after = self._known, {}
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-            if pid in but:
-                continue
+        for pid in pids(but):
             used, now, known = cpu_ns(pid), time.monotonic(), before.get(pid)  # the clock first: the process may run while it is read
             try:
                 after[pid] = known if known and known[0] == used > 0 and now - known[1] > TICKS_S else (used, now, self._read(pid))
