@@ -8,8 +8,9 @@ import re
 import stat
 from collections.abc import Collection
 
+from mig.inspect import open_files
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
-from mig.kernel import epolls, libc, mounts, open_files, process_scan, procfs
+from mig.kernel import epolls, libc, mounts, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
 

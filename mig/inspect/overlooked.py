@@ -12,7 +12,8 @@ import os
 import stat
 from collections.abc import Collection, Mapping
 
-from mig.kernel import libc, open_files, procfs
+from mig.inspect import open_files
+from mig.kernel import libc, procfs
 
 _BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
 

@@ -12,8 +12,9 @@ import pytest
 from omdiscd.load.procscan import ProcessTable
 
 from mig.homefs.undo.rollback import retained_dirs
+from mig.inspect import open_files
 from mig.inspect.facts import gather
-from mig.kernel import filelocks, libc, open_files, openers, pidfd, process_scan, procfs
+from mig.kernel import filelocks, libc, openers, pidfd, process_scan, procfs
 from tests.support.kernel.inspection import running
 from tests.support.waiting import until
 
