@@ -31,6 +31,18 @@ def new() -> asyncio.AbstractEventLoop:
     return asyncio.SelectorEventLoop(_Selector())
 
 
+async def readable(*fds: int) -> None:
+    """Wait until one of ``fds`` is readable or at EOF."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    try:
+        for fd in fds:
+            loop.add_reader(fd, ready.set)
+        await ready.wait()
+    finally:
+        for fd in fds:
+            loop.remove_reader(fd)
+
+
 def run(main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` like ``asyncio.run``."""
     with asyncio.Runner(loop_factory=new) as runner:

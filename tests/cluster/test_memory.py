@@ -57,19 +57,24 @@ def kill(lab: Any, node: str, *pattern: str) -> int:
 
 @pytest.mark.thorough
 def test_page_source_pager_and_guardian_die_and_no_byte_is_wrong(lab: Any, block: Block, faults: Faults) -> None:
-    """Each of them with -9, while pages are on their way: half has come, and the pager stands still."""
+    """Each of them with -9, while pages are on their way: half has come, and the pager stands still. Its first replacement dies too."""
     faults.set("n2", "mid_postcopy", "hang")
     move(lab, block.pid, "n2", "post-copy")
     faults.wait("n2", "mid_postcopy")
     assert kill(lab, "n1", "mig.memory.source_main")
     time.sleep(0.2)
+    faults.set("n2", "before_connected", "hang")
     assert kill(lab, "n2", "mig.memory.pager_main"), "memory was still arriving"
+    faults.wait("n2", "before_connected")
+    lab.run("n2", "kill -9 $(pgrep -ox mig-pager)", check=True)
+    faults.clear("n2", "before_connected")
     faults.clear("n2", "mid_postcopy")
     block.verified()
     arrived(lab, block.pid, 1)
     assert where(lab, block.pid) == "n2"
     log = lab.run("n2", "cat /run/mig/log/keeper-*").stdout
     assert "another has taken over" in log
+    lab.wait_for(lambda: not lab.run("n2", "pgrep -x mig-guardian").stdout, "all fd holders are gone")
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mig import spawn, timeouts, wire
+from mig import eventloop, spawn, timeouts, wire
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from mig.kernel.ready import readable
@@ -76,8 +76,7 @@ class PagerLink:
     def wait_until_connected(self) -> None:
         """Block until the pager is connected. On failure, close it and raise :class:`MigError`; a full dump is still possible."""
         try:
-            self._await_answer()
-            self._connected(wire.recv(self._sock))
+            self._connected(self._first_answer())
         except (OSError, EOFError) as e:
             self.close()
             raise MigError(f"the pager did not start: {e}") from e
@@ -86,7 +85,7 @@ class PagerLink:
             raise
         self._sock.setblocking(False)
 
-    def _await_answer(self) -> None:
+    def _first_answer(self) -> wire.Map:
         """Wait for the pager's first message. Its fd holders keep the socket open, so there is no EOF if it dies after starting one."""
         pidfd = os.pidfd_open(self._process.pid)
         try:
@@ -94,11 +93,16 @@ class PagerLink:
                 raise TimeoutError("timed out")
         finally:
             os.close(pidfd)
+        return self._read_answer()
+
+    def _read_answer(self) -> wire.Map:
+        """Return the first message of a pager that has sent it or died. If there is none, kill its fd holders and raise ``EOFError``."""
         if not readable(self._sock, seconds=0):
             for pid in _holders(*self._far):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             raise EOFError("it has died")
+        return wire.recv(self._sock)  # it was sent in one piece
 
     def _spawn(self) -> None:
         self._sock, theirs = socket.socketpair()
@@ -123,19 +127,34 @@ class PagerLink:
             await asyncio.gather(self._reader, return_exceptions=True)
         while True:
             guardian = next(filter(_lives, old), old[0])
-            self._sock.close()
-            self._spawn()
-            self._sock.setblocking(False)
-            whole = self.whole.is_set()
-            adopt = pager.Adopt(guardian=guardian, log=self._log, processes=self._processes, pushing=self._pushing, whole=whole)
-            await wire.asend(self._sock, **dataclasses.replace(self._first, adopt=adopt).to_map())
-            answer = await wait_for(wire.arecv(self._sock), timeouts.PAGER())
-            if read(answer, pager.Connected) or await _stays(guardian) or not any(map(_lives, old)):
-                break
-            self._process.wait()  # that fd holder died too; another has the same descriptors
+            try:
+                answer = await self._start_replacement(guardian)
+            except (EOFError, ConnectionError):  # it has read no event yet, so the old log is still complete
+                self._replaced += 1
+                if self._replaced > REPLACEMENTS:
+                    raise
+            else:
+                if read(answer, pager.Connected) or await _stays(guardian) or not any(map(_lives, old)):
+                    break
+            self._process.wait()  # it has died, or that fd holder has; another holder has the same descriptors
         self._connected(answer)
         _end(old)  # the new one has every descriptor by now
         log.warning("the pager died; another has taken over")
+
+    async def _start_replacement(self, guardian: int) -> wire.Map:
+        """Start a pager that takes over from the fd holder ``guardian``, and return its first message."""
+        self._sock.close()
+        self._spawn()
+        self._sock.setblocking(False)
+        adopt = pager.Adopt(guardian=guardian, log=self._log, processes=self._processes, pushing=self._pushing, whole=self.whole.is_set())
+        await self._send(dataclasses.replace(self._first, adopt=adopt))
+        pidfd = os.pidfd_open(self._process.pid)
+        try:
+            async with asyncio.timeout(timeouts.PAGER()):
+                await eventloop.readable(self._sock.fileno(), pidfd)
+        finally:
+            os.close(pidfd)
+        return self._read_answer()
 
     async def layout(self, processes: list[Any], lost: Callable[[str], None], changed: Callable[[], None]) -> None:
         """Tell the pager which memory the images omit.
@@ -155,7 +174,8 @@ class PagerLink:
     async def push(self) -> None:
         """Request all remaining memory, because the guest is running now."""
         self._pushing = True
-        await self._send(pager.Push())
+        with contextlib.suppress(ConnectionError):  # a replacement has died at its start; the next one is told
+            await self._send(pager.Push())
 
     async def _read(self, lost: Callable[[str], None], changed: Callable[[], None]) -> None:
         with contextlib.suppress(EOFError, OSError):
