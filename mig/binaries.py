@@ -12,8 +12,8 @@ from pathlib import Path
 from mig import paths
 
 SOURCES = {
-    "deputy": ("deputy/deputy.c", "deputy/syscalls.h"),
-    "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h"),
+    "deputy": ("deputy/deputy.c", "deputy/syscalls.h", "deputy/signals.h"),
+    "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h", "deputy/signals.h"),
     "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
     "mig-cell": ("cell/namespaces/program.c", "cell/namespaces/create.c", "cell/namespaces/launch.c", "cell/namespaces/program.h"),
     "mospam": ("pam/mospam.c",),

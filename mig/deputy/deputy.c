@@ -20,24 +20,23 @@
  * The layout is mirrored in link.py. */
 
 #include "syscalls.h"
+#include "signals.h"
 
 enum { /* system calls; a sandbox may forbid those for connections and children, and is not asked for them then */
-	CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, SETITIMER = 38, GETPID = 39, SENDTO = 44, WAIT4 = 61,
-	KILL = 62, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160, SIGNALFD4 = 289,
+	CLOSE = 3, POLL = 7, SETITIMER = 38, SENDTO = 44, WAIT4 = 61,
+	RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160, SIGNALFD4 = 289,
 	SOCKET = 41, CONNECT = 42, SENDMSG = 46, DUP2 = 33, CLONE = 56, FCNTL = 72,
 };
 enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_CLOEXEC = 02000000 };
 enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
-enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19 };
-enum { SIG_UNBLOCK = 1, SIG_SETMASK = 2, SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
+enum { SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
 enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
-enum { WNOHANG = 1, WALL = 0x40000000, SIGSET_BYTES = 8 };
+enum { WNOHANG = 1, WALL = 0x40000000 };
 
 struct pollfd { int fd; short events, revents; };
 struct packet { unsigned char op, pad[3]; int a; L b; int data[32]; };
 struct siginfo { int signo, err, code, rest[29]; }; /* struct signalfd_siginfo, 128 bytes */
 
-static const U ALL = ~0UL;
 static int link_fd;
 
 /* Send a packet to the agent.  Blocks while the link is full; signals stay pending meanwhile, as for any busy process. */
@@ -54,33 +53,6 @@ static void report(int op, int a, L b, const struct siginfo *si)
 	sc6(SENDTO, link_fd, (L)&p, n, MSG_NOSIGNAL, 0, 0);
 }
 
-/* Take a signal's default action, so that the parent sees the same status as for the original process. */
-static void act(int sig)
-{
-	L dfl[4] = { 0, 0, 0, 0 };
-	U bit = 1UL << (sig - 1);
-	sc(RT_SIGACTION, sig, (L)dfl, 0, SIGSET_BYTES);
-	sc(KILL, sc(GETPID, 0, 0, 0, 0), sig, 0, 0);
-	sc(RT_SIGPROCMASK, SIG_UNBLOCK, (L)&bit, 0, SIGSET_BYTES); /* stops or ends here */
-	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
-}
-
-static int has_pending_sigcont(void)
-{
-	U pending = 0;
-	sc(RT_SIGPENDING, (L)&pending, SIGSET_BYTES, 0, 0);
-	return pending >> (SIGCONT - 1) & 1;
-}
-
-static void stop(int sig)
-{
-	act(sig);
-	/* Continued means that a SIGCONT waits for the signalfd now (the stop signal had discarded older ones).  Without it we never stopped:
-	 * the kernel ignores the terminal's stop signals in an orphaned process group. */
-	if (!has_pending_sigcont())
-		sc(KILL, sc(GETPID, 0, 0, 0, 0), SIGSTOP, 0, 0);
-}
-
 static void finish(int status)
 {
 	L none[2] = { 0, 0 };
@@ -89,7 +61,7 @@ static void finish(int status)
 		/* a core of the deputy would overwrite or replace the guest's */
 		sc(SETRLIMIT, RLIMIT_CORE, (L)none, 0, 0);
 		sc(PRCTL, PR_SET_DUMPABLE, 0, 0, 0);
-		act(sig);
+		act(sig, 0);
 		sc(EXIT_GROUP, 128 + sig, 0, 0, 0); /* init of a pid namespace survives its own signals */
 	}
 	sc(EXIT_GROUP, status >> 8 & 255, 0, 0, 0);
@@ -226,8 +198,8 @@ __attribute__((used)) void deputy(L *sp)
 			else if (size <= 0)
 				fds[1].fd = -1; /* our agent has died; omdiscd reports the loss, and kills us */
 			else if (order.op == 'Z') {
-				if (!order.b || !(unacknowledged || has_pending_sigcont()))
-					stop(order.a);
+				if (!order.b || !unacknowledged)
+					stop(order.a, order.b);
 			} else if (order.op == 'K')
 				unacknowledged -= unacknowledged > 0;
 			else if (order.op == 'C') {

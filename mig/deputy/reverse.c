@@ -17,13 +17,14 @@
  * The layout is mirrored in mig/agent/split/relay.py. */
 
 #include "syscalls.h"
+#include "signals.h"
 
 enum {
-	WRITE = 1, OPEN = 2, CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, DUP2 = 33, SETITIMER = 38, GETPID = 39,
-	SENDTO = 44, CLONE = 56, WAIT4 = 61, KILL = 62, CHDIR = 80, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160,
+	WRITE = 1, OPEN = 2, CLOSE = 3, POLL = 7, DUP2 = 33, SETITIMER = 38,
+	SENDTO = 44, CLONE = 56, WAIT4 = 61, CHDIR = 80, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160,
 	GETPPID = 110, SIGNALFD4 = 289, CLOSE_RANGE = 436,
 };
-enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19, SIGRTMAX = 64, SIG_UNBLOCK = 1, SIG_SETMASK = 2, SIGSET_BYTES = 8 };
+enum { SIGRTMAX = 64 };
 enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000, EAGAIN = 11, EINTR = 4 };
 enum { RLIMIT_CORE = 4, PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
 enum { PIPES = 32, CHUNK = 65536, HEAD = 16 };
@@ -35,7 +36,6 @@ struct packet { unsigned char op, pad[3]; int a; L b; union { char data[CHUNK]; 
 struct siginfo { int signo, err, code, pid, uid, unused[7]; L value, rest[9]; }; /* struct signalfd_siginfo */
 struct pipe { enum mode mode; L done, size; char data[CHUNK]; };
 
-static const U ALL = ~0UL;
 static struct pollfd fds[PIPES + 2], *const signals = fds + PIPES, *const link = fds + PIPES + 1;
 static struct pipe pipes[PIPES];
 static struct packet packet;
@@ -52,33 +52,6 @@ static void report_signal(int op, int sig, L b, struct sender sender)
 {
 	packet.sender = sender;
 	report(op, sig, b, sizeof sender);
-}
-
-/* Take a signal's default action. */
-static void act(int sig)
-{
-	L dfl[4] = { 0, 0, 0, 0 };
-	U bit = 1UL << (sig - 1);
-	sc(RT_SIGACTION, sig, (L)dfl, 0, SIGSET_BYTES);
-	sc(KILL, sc(GETPID, 0, 0, 0, 0), sig, 0, 0);
-	sc(RT_SIGPROCMASK, SIG_UNBLOCK, (L)&bit, 0, SIGSET_BYTES);
-	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
-}
-
-static int has_pending_sigcont(void)
-{
-	U pending = 0;
-	sc(RT_SIGPENDING, (L)&pending, SIGSET_BYTES, 0, 0);
-	return pending >> (SIGCONT - 1) & 1;
-}
-
-static void stop(int sig, L known_continues)
-{
-	if (known_continues != continues || has_pending_sigcont())
-		return;
-	act(sig);
-	if (!has_pending_sigcont()) /* the kernel ignores a terminal's stop signals in an orphaned process group */
-		act(SIGSTOP);
 }
 
 /* Have the group monitor report what is pending, and exit.  SIGRTMAX is the last signal that it takes. */
@@ -107,7 +80,7 @@ static void finish(int status)
 	if (status & 127) {
 		sc(SETRLIMIT, RLIMIT_CORE, (L)none, 0, 0);
 		sc(PRCTL, PR_SET_DUMPABLE, 0, 0, 0);
-		act(status & 127);
+		act(status & 127, 0);
 	}
 	sc(EXIT_GROUP, status & 127 ? 128 + (status & 127) : status >> 8 & 255, 0, 0, 0);
 }
@@ -155,9 +128,10 @@ static void serve_link(void)
 		return;
 	if (size < HEAD)
 		finish(sc(GETPID, 0, 0, 0, 0) == pid ? SIGKILL : 0);
-	if (packet.op == 'Z')
-		stop(packet.a, packet.b);
-	else if (packet.op == 'P')
+	if (packet.op == 'Z') {
+		if (packet.b == continues)
+			stop(packet.a, 1);
+	} else if (packet.op == 'P')
 		sc(PRCTL, PR_SET_PDEATHSIG, 0, 0, 0);
 	else if (packet.op == 'X') {
 		end_monitor();
