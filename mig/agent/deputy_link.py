@@ -18,7 +18,6 @@ from mig import timeouts
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs, syscalls
-from mig.kernel.ptrace import STOP_SIGNALS
 from mig.kernel.ready import readable
 from mig.messages.children import Origin
 from mig.model import ProcessId
@@ -67,8 +66,8 @@ class DeputyLink:
         self._stop_signal = 0
         """The signal of the last stop order, until the deputy is continued."""
         self._has_resumed = False
-        self._is_resuming = False
-        """Whether our last SIGCONT is neither reported nor superseded."""
+        self._is_stop_ordered = False
+        """Whether a stop of the deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
@@ -104,9 +103,8 @@ class DeputyLink:
                 self._forked.set_result(packet.pid)
 
     def _signalled(self, s: link.Signal) -> None:
-        if s.sig == signal.SIGCONT or s.sig in STOP_SIGNALS:
-            self._is_resuming = False
         if s.sig == signal.SIGCONT:
+            self._is_stop_ordered = False
             self._send(link.continued_packet())
             if self._has_resumed and s.code == link.SI_TKILL and s.pid in (os.getpid(), 0):  # 0: the deputy is in another PID namespace
                 if self._stop_signal:  # the guest has stopped again, and the deputy has ignored that order
@@ -192,27 +190,31 @@ class DeputyLink:
 
     def stop(self, sig: int) -> None:
         """Make the deputy stop itself with ``sig``, as the guest has, unless a SIGCONT for the guest is already under way."""
-        self._stop_signal, self._is_resuming = sig, False
+        self._stop_signal, self._is_stop_ordered = sig, True
         self._send(link.stop_packet(sig, unless_continued=True))
 
     def resume(self) -> None:
         """Undo :meth:`stop`, because the guest has continued without a SIGCONT through the deputy."""
         if self._stop_signal:
-            self._stop_signal = 0
-            self._continue()
+            self.wake()
 
-    def repeat_resume(self) -> bool:
-        """Return whether a stopped deputy may have missed :meth:`resume`, and repeat that. Its stop discards a SIGCONT just before it."""
-        if not self._is_resuming:
+    def poll_sigstop(self) -> bool:
+        """Return whether the deputy is stopped and its running process must follow. An outdated stop of ours is undone instead."""
+        if procfs.state(self.deputy.pid) != "T":
             return False
         self.drain()
-        if self._is_resuming:
-            self._continue()
-        return True
+        if self._is_stop_ordered and not self._stop_signal:  # that stop has discarded our SIGCONT
+            self.wake()
+            return False
+        return procfs.state(self.deputy.pid) == "T"  # after the drain, so that the SIGCONT which ends this stop is forwarded later
 
-    def _continue(self) -> None:
+    def may_be_stopped(self) -> bool:
+        """Return whether the deputy is stopped, or may stop before it reads another order."""
+        return self._is_stop_ordered or procfs.state(self.deputy.pid) == "T"
+
+    def wake(self) -> None:
         """Send SIGCONT to the deputy's thread. Pending for the process, it would absorb one that the guest needs."""
-        self._has_resumed = self._is_resuming = True
+        self._stop_signal, self._has_resumed = 0, True
         if not readable(self._pidfd, seconds=0):  # else its PID may be another's
             syscalls.signal_thread(self.deputy.pid, signal.SIGCONT, self.deputy.pid)
 

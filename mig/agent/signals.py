@@ -71,7 +71,7 @@ class SignalForwarder:
         """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""
         while True:
             await poll(self._needs_sigstop, POLL_S)
-            if self._needs_sigstop() and not ((deputy := self._deputy.link) is not None and deputy.repeat_resume()):
+            if self._needs_sigstop() and (deputy := self._deputy.link) is not None and deputy.poll_sigstop():
                 self._send(home.Signal(sig=int(signal.SIGSTOP)))
 
     def _needs_sigstop(self) -> bool:

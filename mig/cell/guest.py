@@ -12,7 +12,7 @@ import time
 from mig.cell.namespaces.cell import Cell
 from mig.cell.overdue_waits import OverdueWaits
 from mig.criu import images
-from mig.kernel import procfs
+from mig.kernel import procfs, syscalls
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.page_out import page_out
 from mig.messages.children import Origin
@@ -142,7 +142,10 @@ class Guest:
                 self.warnings.append(f"{why}; if it needs them, run it without moves or checkpoints")
             else:
                 return
-        os.kill(pid, sig)
+        if sig == signal.SIGCONT and is_reverse_deputy(pid):  # pending for the process, it would absorb one that the part needs
+            syscalls.signal_thread(pid, sig, pid)
+        else:
+            os.kill(pid, sig)
 
     def page_out(self) -> None:
         """Swap the guest's memory out, as far as swap space allows, to free it for the host. Blocking."""

@@ -221,14 +221,14 @@ class ChildDeputies:
 
     def _mirror_stop(self, child: _Child, now: Process) -> None:
         is_news, child.last_report = now is not child.last_report, now
-        if is_news and now.stopped and _has_pending_sigcont(child.pid):  # SIGSTOP would discard it, and the report is about to be outdated
-            return
         if is_news and now.stopped != child.is_stopped:
             child.deputy.drain()
             child.is_stopped = now.stopped
-            child.deputy.kill(signal.SIGSTOP if now.stopped else signal.SIGCONT)
-        elif not child.is_stopped and procfs.state(child.pid) == "T":  # SIGSTOP cannot be caught
-            child.deputy.drain()
+            if now.stopped:
+                child.deputy.stop(signal.SIGSTOP)
+            else:
+                child.deputy.wake()
+        elif not child.is_stopped and child.deputy.poll_sigstop():
             child.is_stopped = True
             self._owner.forward(ChildSignal(pid=now.pid, sig=int(signal.SIGSTOP)))
 
@@ -393,7 +393,7 @@ class ChildDeputies:
         if not deputy.gone.is_set():
             self._ending.add(deputy)
             deputy.end(0)
-            if procfs.state(deputy.deputy.pid) == "T":
+            if deputy.may_be_stopped():
                 deputy.kill(signal.SIGKILL)
 
     async def end_all(self) -> None:
@@ -408,12 +408,6 @@ class ChildDeputies:
                     await deputy.gone.wait()
         for deputy in list(self._ending):
             deputy.kill(signal.SIGKILL)
-
-
-def _has_pending_sigcont(pid: int) -> bool:
-    with contextlib.suppress(ProcessLookupError):
-        return bool(procfs.status(pid).shd_pending >> (signal.SIGCONT - 1) & 1)
-    return False
 
 
 def _group_exists(pgid: int) -> bool:

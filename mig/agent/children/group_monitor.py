@@ -14,7 +14,6 @@ from collections.abc import Callable
 from mig.agent.children import spawn
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
-from mig.kernel import procfs
 from mig.messages.children import Origin
 
 log = logging.getLogger(__name__)
@@ -37,8 +36,7 @@ class GroupMonitor:
 
     def poll(self) -> None:
         """Report a SIGSTOP, which cannot be caught."""
-        if self.deputy is not None and not self._is_stopped and procfs.state(self.deputy.deputy.pid) == "T":
-            self.deputy.drain()
+        if self.deputy is not None and not self._is_stopped and self.deputy.poll_sigstop():
             self._is_stopped = True
             self._on_signal(signal.SIGSTOP, 0, None)
 

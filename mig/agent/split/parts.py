@@ -28,7 +28,7 @@ from mig.channels.home_end import placeholder_pipe
 from mig.channels.sockets import SocketEnd
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 from mig.messages import file_server, home, split
 from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, Process, Rescan
 from mig.messages.message import Message, read
@@ -75,6 +75,11 @@ class _Split:
     def signal(self, sig: int, origin: Origin | None = None) -> None:
         with contextlib.suppress(ProcessLookupError):
             signal_deputy(self.pidfd, sig, origin)
+
+    def is_deputy_stopped(self) -> bool:
+        with contextlib.suppress(ProcessLookupError):  # in this order, because a pending signal becomes a stop
+            return bool(procfs.status(self.pid).shd_pending >> (signal.SIGSTOP - 1) & 1) or procfs.state(self.pid) == "T"
+        return False
 
     def close_lent(self) -> None:
         while self.lent:
@@ -352,7 +357,8 @@ class Parts:
         async def signal_group(sig: int, origin: Origin | None) -> None:
             await s.tell(home.Signal(sig=sig, group=True, origin=checked(origin, self._guest.facts.uid)))
 
-        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive, rescan)
+        relay = Relay(s.link[0], s.outputs, s.inputs, signal_part, signal_group, wake, s.exclusive, rescan, s.is_deputy_stopped)
+        self._relays[s.pid] = relay
         tasks = [*map(self._guest.tasks.spawn, (self._repeat(s, relay), self._cancel_death_signal(s, relay), self._watch_parent(s)))]
         try:
             await relay.run()

@@ -30,16 +30,20 @@ class Relay:
 
     ``signal_part`` sends a signal to the part's first process, and ``signal_group`` to the others in its process group. ``wake`` sends
     SIGCONT to the reverse deputy, which cannot read its link while it is stopped. The outputs ``exclusive`` have no other writer.
-    ``rescan`` requests a new report about the reverse deputy, and returns False if the keeper cannot be asked.
+    ``rescan`` requests a new report about the reverse deputy, and returns False if the keeper cannot be asked. ``is_deputy_stopped``
+    tells whether the part's deputy at home is stopped, or has a pending SIGSTOP.
+
+    Scans, the link and the part's reports overtake each other. Two rules make the last SIGCONT win all the same: a stop that may be ordered
+    is never forwarded, and a forwarded SIGSTOP stays on record until the part's deputy has been continued.
     """
 
     def __init__(
         self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int, Origin | None], None],
         signal_group: Callable[[int, Origin | None], Awaitable[None]], wake: Callable[[], None], exclusive: Collection[int],
-        rescan: Callable[[], bool] = lambda: False,
+        rescan: Callable[[], bool] = lambda: False, is_deputy_stopped: Callable[[], bool] = lambda: False,
     ) -> None:  # fmt: skip
         self._link, self._outputs, self._inputs, self._signal_part, self._wake = link, outputs, inputs, signal_part, wake
-        self._signal_group, self._exclusive, self._rescan = signal_group, exclusive, rescan
+        self._signal_group, self._exclusive, self._rescan, self._is_deputy_stopped = signal_group, exclusive, rescan, is_deputy_stopped
         self._answers: dict[int, asyncio.Queue[bytes]] = {i: asyncio.Queue() for i in (*outputs, *inputs)}
         self._taken = dict.fromkeys(outputs, 0)
         self._delivered = dict.fromkeys(outputs, 0)
@@ -48,7 +52,12 @@ class Relay:
         self._tasks = Tasks()
         self._continues = 0
         self._is_stopped = self._is_group_stopped = False
-        self._is_part_stopped = False
+        """Whether a SIGSTOP was forwarded to the part, or to its group, and still needs its SIGCONT."""
+        self._stop_signal = 0
+        """The signal that has stopped the part, or 0 while it runs."""
+        self._is_stop_ordered = False
+        """Whether a stop of the reverse deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
+        self._is_waking = False
         self._is_continuing = False
         """Whether the stopped part was sent a SIGCONT, and has not reported its effect yet."""
         self._last_scan: Process | None = None
@@ -157,7 +166,10 @@ class Relay:
     def _on_signal(self, sig: int, origin: Origin | None, *, from_guest: bool) -> None:
         if sig == signal.SIGCONT:
             self._continues += 1
-            self._is_stopped = False
+            is_ours, self._is_waking, self._is_stop_ordered = self._is_waking and not from_guest, False, False
+            self._is_stopped &= not from_guest
+            if is_ours:  # if the part has stopped again, this has cancelled the order
+                self._tasks.spawn(self._order_stop())
             if from_guest and self._last_scan is not None and self._last_scan.stopped and not self._rescan():
                 self._tasks.spawn(self._check_continued(self._last_scan, self._continues))
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
@@ -165,14 +177,14 @@ class Relay:
 
     def _forward(self, sig: int, origin: Origin | None) -> None:
         """Signal the part. A SIGSTOP waits for :meth:`resume` while a SIGCONT is under way, which it would discard or overtake."""
-        self._is_continuing |= sig == signal.SIGCONT and self._is_part_stopped
+        self._is_continuing |= sig == signal.SIGCONT and bool(self._stop_signal)
         if sig != signal.SIGSTOP or not self._is_continuing:
             self._signal_part(sig, origin)
 
     async def _check_continued(self, scan: Process, continues: int) -> None:
         """Stop the part again if no scan follows a SIGCONT: then ``scan`` had overtaken that, and was about a later SIGSTOP."""
         await asyncio.sleep(_RESCAN_S * timeouts.factor())
-        if self._last_scan is scan and self._continues == continues and not (self._is_stopped or self.has_ended):
+        if self._last_scan is scan and self._continues == continues and not (self._is_stopped or self._is_stop_ordered or self.has_ended):
             self._is_stopped = True
             self._forward(signal.SIGSTOP, None)
 
@@ -184,9 +196,14 @@ class Relay:
     def on_scan(self, p: Process) -> None:
         """Handle the reverse deputy's state in a process scan, which is how a SIGSTOP to it becomes known."""
         self._last_scan = p
-        if self._is_news(p) and (stopped := p.stopped) != self._is_stopped and not self.has_ended:
-            self._is_stopped = stopped
-            self._forward(signal.SIGSTOP if stopped else signal.SIGCONT, None)
+        if not self._is_news(p):
+            return
+        if p.stopped and self._is_stop_ordered:
+            if not self._stop_signal:  # that stop may have discarded our SIGCONT
+                self._continue()
+        elif p.stopped != self._is_stopped and not self.has_ended:
+            self._is_stopped = p.stopped
+            self._forward(signal.SIGSTOP if p.stopped else signal.SIGCONT, None)
 
     def on_monitor_scan(self, p: Process) -> None:
         """Handle the group monitor's state in a process scan: only a SIGSTOP to the whole group stops it."""
@@ -201,19 +218,26 @@ class Relay:
 
     async def stop(self, sig: int) -> None:
         """Stop the reverse deputy with the signal that has stopped the part."""
-        self._is_part_stopped, self._is_continuing = True, False
-        if not self._is_stopped:
-            self._is_stopped = True
-            await self._send(b"Z", sig, self._continues)
+        self._stop_signal, self._is_continuing = sig, False
+        await self._order_stop()
+
+    async def _order_stop(self) -> None:
+        if self._stop_signal and not (self._is_stopped or self._is_continuing):
+            self._is_stop_ordered = True
+            await self._send(b"Z", self._stop_signal, self._continues)
 
     def resume(self, *, has_exited: bool = False) -> None:
         """Continue the reverse deputy, because the part has continued or exited, unless the parent has stopped it again since."""
-        is_echo, self._is_continuing, self._is_part_stopped = self._is_continuing and not has_exited, False, False
+        is_echo, self._is_continuing, self._stop_signal = self._is_continuing and not has_exited, False, 0
         if self._is_stopped and is_echo:
             self._signal_part(signal.SIGSTOP, None)
-        elif self._is_stopped:
+        elif self._is_stop_ordered or (self._is_stopped and (has_exited or not self._is_deputy_stopped())):
             self._is_stopped = False
-            self._wake()
+            self._continue()
+
+    def _continue(self) -> None:
+        self._is_waking = True
+        self._wake()
 
     async def cancel_death_signal(self) -> None:
         """Cancel the parent-death signal that the reverse deputy has kept from the original."""

@@ -45,3 +45,19 @@ def test_the_part_and_its_reverse_deputy_end_up_stopped(is_scan_first: bool) -> 
             await relay.close()
 
     asyncio.run(run())
+
+
+def test_an_ordered_stop_that_outlasts_the_part_s_is_undone_and_not_forwarded() -> None:
+    """As a SIGSTOP it would stop the part for good."""
+
+    async def run() -> None:
+        ours, deputy = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        sent, woken = list[int](), list[None]()
+        relay = Relay(ours, {}, {}, lambda sig, _: sent.append(sig), lambda *_: asyncio.sleep(0), lambda: woken.append(None), ())
+        with ours, deputy:
+            await relay.stop(signal.SIGTSTP)
+            relay.resume()
+            relay.on_scan(stopped())
+            assert not sent and len(woken) == 2
+
+    asyncio.run(run())

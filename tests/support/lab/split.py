@@ -29,3 +29,15 @@ def child(lab: Any, s: Servant, before: str = "") -> int:
 def wait_until_listed(lab: Any, pid: int) -> None:
     """Wait until home lists ``pid`` as a child of a guest."""
     lab.wait_for(lambda: any(pid == p for r in lab.ask("n1", "guests", all=True)["guests"] for p, _ in r["children"]), "it has a deputy")
+
+
+def pid_on(lab: Any, node: str, pid: int) -> int:
+    """Return a node's PID for the only process there that calls itself ``pid``."""
+    lines = map(str.split, lab.run(node, "grep -sh NSpid /proc/[0-9]*/status").stdout.splitlines())
+    (found,) = (int(words[1]) for words in lines if words[-1] == str(pid))
+    return found
+
+
+def state_on(lab: Any, node: str, pid: int) -> str:
+    """Return the state letter of a node's process."""
+    return str(lab.path(node, f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0])
