@@ -7,7 +7,9 @@ the selector still lists its number. asyncio then takes a new socket with that n
 from __future__ import annotations
 
 import asyncio
+import select
 import selectors
+import socket
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
@@ -26,21 +28,29 @@ class _Selector(selectors.EpollSelector):
             return old  # a closed file has lost one of two waiters; the removal of the other finds nothing to do
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    def _sock_accept(self, fut: asyncio.Future[Any], sock: socket.socket) -> None:
+        """Do nothing if the call was cancelled in this iteration. asyncio would accept a connection, log an error and drop it."""
+        if not fut.done():
+            super()._sock_accept(fut, sock)  # type: ignore[misc]
+
+
 def new() -> asyncio.AbstractEventLoop:
     """Return a new event loop."""
-    return asyncio.SelectorEventLoop(_Selector())
+    return _Loop(_Selector())
 
 
 async def readable(*fds: int) -> None:
     """Wait until one of ``fds`` is readable or at EOF."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    try:
+    with select.epoll() as poll:  # unlike theirs, its number cannot be reused before a cancellation has removed the reader
         for fd in fds:
-            loop.add_reader(fd, ready.set)
-        await ready.wait()
-    finally:
-        for fd in fds:
-            loop.remove_reader(fd)
+            poll.register(fd, select.EPOLLIN)
+        loop.add_reader(poll, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            loop.remove_reader(poll)
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:

@@ -55,3 +55,22 @@ def test_a_number_is_reused_before_its_cancelled_waiter_is_removed(old, new):
         return errors
 
     assert eventloop.run(main()) == []
+
+
+def test_an_accept_that_is_cancelled_as_a_client_connects_leaves_the_connection_queued():
+    async def main():
+        loop, errors = asyncio.get_running_loop(), []
+        loop.set_exception_handler(lambda _, context: errors.append(context))
+        with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as client:
+            listener.bind("")
+            listener.listen()
+            listener.setblocking(False)
+            accepting = asyncio.create_task(loop.sock_accept(listener))
+            await asyncio.sleep(0)
+            client.connect(listener.getsockname())
+            loop.call_soon(accepting.cancel)
+            await asyncio.wait([accepting])
+            assert not errors
+            listener.accept()[0].close()
+
+    eventloop.run(main())
