@@ -64,7 +64,7 @@ class DeputyLink:
         self.gone = asyncio.Event()
         self._forked: asyncio.Future[int] | None = None
         self._stop_signal = 0
-        """The signal of the last stop order, until the deputy is continued."""
+        """The signal of the stop that the deputy shares with its process, until the deputy is continued."""
         self._has_resumed = False
         self._is_stop_ordered = False
         """Whether a stop of the deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
@@ -194,7 +194,7 @@ class DeputyLink:
         self._send(link.stop_packet(sig, unless_continued=True))
 
     def resume(self) -> None:
-        """Undo :meth:`stop`, because the guest has continued without a SIGCONT through the deputy."""
+        """End a stop that the deputy shares with its guest, because that has continued without a SIGCONT through the deputy."""
         if self._stop_signal:
             self.wake()
 
@@ -206,7 +206,10 @@ class DeputyLink:
         if self._is_stop_ordered and not self._stop_signal:  # that stop has discarded our SIGCONT
             self.wake()
             return False
-        return procfs.state(self.deputy.pid) == "T"  # after the drain, so that the SIGCONT which ends this stop is forwarded later
+        if procfs.state(self.deputy.pid) != "T":  # after the drain, so that the SIGCONT which ends this stop is forwarded later
+            return False
+        self._stop_signal = signal.SIGSTOP
+        return True
 
     def may_be_stopped(self) -> bool:
         """Return whether the deputy is stopped, or may stop before it reads another order."""

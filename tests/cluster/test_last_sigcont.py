@@ -1,4 +1,4 @@
-"""A process runs after the last SIGCONT for its deputy, although that deputy is still following an earlier stop."""
+"""A process runs after the last SIGCONT for it or its deputy, although the deputy is still following an earlier stop."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import pytest
 
 from tests.support.lab.helpers import migrate
 from tests.support.lab.split import child, parent, pid_on, state_on
-from tests.support.lab.stalls import stalled
+from tests.support.lab.stalls import row, stalled
+
+pytestmark = pytest.mark.thorough
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["child", "part"])
 def test_it_does_not_merge_with_the_sigcont_that_mirrors_the_process(lab: Any, kind: str) -> None:
     with parent(lab) as s:
@@ -32,3 +33,13 @@ def test_it_does_not_merge_with_the_sigcont_that_mirrors_the_process(lab: Any, k
         lab.wait_for(lambda: state_on(lab, *real) == state_on(lab, *deputy) == "S", "both run")
         s.do(f"tell({pid}, 'os._exit(42)')")
         assert s.ask(f"wait({pid})") == "status 42" and s.end() == 0
+
+
+def test_one_on_the_host_ends_a_sigstop_from_home(lab: Any) -> None:
+    with parent(lab) as s:
+        real = pid_on(lab, "n2", s.pid)
+        lab.signal("n1", s.pid, signal.SIGSTOP)
+        lab.wait_for(lambda: row(lab, "n1", s.pid)["state"] == "stopped", "it is stopped")
+        lab.signal("n2", real, signal.SIGCONT)
+        lab.wait_for(lambda: state_on(lab, "n1", s.pid) == "S", "its deputy runs")
+        assert s.ask("1") == 1 and s.end() == 0

@@ -32,9 +32,11 @@ def wait_until_listed(lab: Any, pid: int) -> None:
 
 
 def pid_on(lab: Any, node: str, pid: int) -> int:
-    """Return a node's PID for the only process there that calls itself ``pid``."""
+    """Return a node's PID for the process with that PID at home (n1), or for the only one that has it in a cell."""
+    if node == "n1":
+        return pid
     lines = map(str.split, lab.run(node, "grep -sh NSpid /proc/[0-9]*/status").stdout.splitlines())
-    (found,) = (int(words[1]) for words in lines if words[-1] == str(pid))
+    (found,) = (int(words[1]) for words in lines if words[2:] == [str(pid)])
     return found
 
 
