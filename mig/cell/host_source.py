@@ -265,8 +265,7 @@ class HostSource(SourceBase):
                     self.kept = (await self.keeper.ask_agent(home.KeepNames(names=self.names), home.NamesKept)).count
                 await self.ship(self.carried())
             case Step.RESTORE:
-                if self.guest.part is None:  # while the destination works; a part's originals are signalled through its reverse deputy
-                    self._stops = LateStops(self.img, self.guest.numbers())
+                self._stops = LateStops(self.img, self.guest.numbers())  # while the destination works
                 await self.dest.ready()
             case Step.FILL:
                 await self.fill()

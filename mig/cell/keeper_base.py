@@ -65,7 +65,8 @@ class KeeperBase:
         self._agent: AgentLink | None = None
         self.over = asyncio.Event()
         self._abort_requested = False
-        self._late_signals: list[tuple[int, int]] = []
+        self.late_signals: list[tuple[int, int]] = []
+        """The stops and continues that have come with GO (:mod:`mig.cell.late_stops`)."""
         self.committed = False
         """Whether the guest has moved on."""
         self._tasks = Tasks(self._report_error)
@@ -134,7 +135,7 @@ class KeeperBase:
             raise MoveAborted(f"the source said {m.get('op')!r}")
         if isinstance(message := due.from_map(m), Go):
             reserve.release()
-            self._late_signals = message.signals or []
+            self.late_signals = message.signals or []
         return message
 
     async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:

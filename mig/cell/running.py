@@ -71,8 +71,8 @@ class RunningKeeper(DestinationKeeper):
         if self.home.id == self.node.id:
             self._tasks.spawn(self._record_direct_signals())
         await super()._receive_guest()
-        if self._late_signals:
-            late_stops.deliver(self._late_signals, self.guest.numbers())
+        if self.late_signals:
+            late_stops.deliver(self.late_signals, self.guest.numbers())
         self._has_arrived.set()
 
     async def _record_direct_signals(self) -> None:

@@ -212,7 +212,7 @@ class StoredSource:
 
     async def send_go(self) -> None:
         """Send GO and wait for the destination's RUNNING."""
-        self.cpu_there = (await self.dest.go()).cpu_ms / 1000
+        self.cpu_there = (await self.dest.go(signals=self.stored.late_signals or None)).cpu_ms / 1000
 
     async def ask_destination(self) -> str:
         """Ask the destination's node for the outcome of this move."""

@@ -8,7 +8,7 @@
  * the group reaches, and which shares its link.
  *
  * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   PIPES=<number>,<fd>,<mode>,...
- * packets:     from us  H hello   S a signal (a = number, b = 1 if a process of the guest has sent it, data = struct sender)
+ * packets:     from us  H hello   S a signal (a = number, b = 1 if it must be forwarded, data = struct sender)
  *                       D data read from pipe a (none: EOF)   A all data was written to pipe a   B pipe a has no reader
  *              monitor  G signal a was sent to the group (data as for S)   K the reverse deputy was killed, but not its group
  *              to us    W write the data to pipe a   R read from pipe a once   C close pipe a
@@ -40,6 +40,7 @@ static struct pollfd fds[PIPES + 2], *const signals = fds + PIPES, *const link =
 static struct pipe pipes[PIPES];
 static struct packet packet;
 static L continues, pid, monitor;
+static U pending_at_start;
 
 static void report(int op, int a, L b, L size)
 {
@@ -164,6 +165,8 @@ static void serve_signal(void)
 	continues += si.signo == SIGCONT;
 	if (si.signo == SIGCHLD && si.code > 0)
 		reap();
+	else if (si.signo == SIGCONT && continues == 1 && pending_at_start >> (SIGCONT - 1) & 1 && !si.pid)
+		report('S', SIGCONT, 1, 0); /* it came during the split, when home's signals were held, so the child has not had it */
 	else /* the keeper has no pid here, and what it or the terminal sends reaches the child through its deputy at home */
 		report_signal('S', si.signo, si.code <= 0 && si.pid && si.pid != sc(GETPID, 0, 0, 0, 0),
 			      (struct sender){ si.code, si.pid, si.uid, 0, si.value });
@@ -257,6 +260,7 @@ __attribute__((used)) void reverse_deputy(L *sp)
 	drop = number(&config, 16);
 	while (drop && sc(RT_SIGTIMEDWAIT, (L)&drop, 0, (L)zero, SIGSET_BYTES) > 0)
 		; /* pending when the process was dumped: the child has them */
+	sc(RT_SIGPENDING, (L)&pending_at_start, SIGSET_BYTES, 0, 0);
 	sc(PRCTL, PR_SET_NAME, (L)config, 0, 0);
 	sc(CHDIR, (L)"/", 0, 0, 0); /* the child may remove its directory */
 	while (*list) {

@@ -11,7 +11,9 @@ import pytest
 
 from mig.kernel import procfs
 from tests.faults.conftest import Background, Faults
-from tests.support.lab.helpers import servant, wait_text
+from tests.support.lab.desktop import configure, expel_from_n2
+from tests.support.lab.helpers import migrate, servant, wait_text
+from tests.support.lab.split import child, parent, pid_on, state_on, wait_until_listed
 from tests.support.waiting import first
 
 USER = 1000
@@ -153,3 +155,47 @@ def test_a_blocked_sigcont_stays_pending(lab):
         for node in ("n2", "n3", "home"):
             s.move(node)
             assert s.ask("[*map(int, signal.sigpending())]") == [signal.SIGCONT]
+
+
+@pytest.mark.thorough
+def test_signals_for_the_originals_of_a_split_stop_and_continue_the_copies(lab, faults):
+    with parent(lab) as s, ThreadPoolExecutor() as pool:
+        root = child(lab, s, "ps = [subprocess.Popen(['sleep', '6020'], process_group=0) for _ in range(2)]")
+        pids = [root, *s.ask(f"ask({root}, '[p.pid for p in ps]')")]
+        originals = [pid_on(lab, "n2", pid) for pid in pids]
+        for original, pid in zip(originals[:2], pids, strict=False):
+            wait_until_listed(lab, pid)
+            lab.signal("n2", original, signal.SIGSTOP)
+            lab.wait_for(lambda pid=pid: state_on(lab, "n1", pid) == "T", "its deputy is stopped")
+        faults.set("n2", "after_dump", "hang")
+        move = pool.submit(migrate, lab, root, "n3")
+        faults.wait("n2", "after_dump")
+        for original, sig in zip(originals, (signal.SIGCONT, signal.SIGCONT, signal.SIGSTOP), strict=True):
+            lab.signal("n2", original, sig)
+        faults.clear("n2", "after_dump")
+        move.result()
+        copies = [pid_on(lab, "n3", pid) for pid in pids]
+        lab.wait_for(lambda: [state_on(lab, "n3", copy) for copy in copies] == ["S", "S", "T"], "the copies have got the signals")
+        lab.wait_for(lambda: [state_on(lab, "n1", pid) for pid in pids] == ["S", "S", "T"], "their deputies follow")
+        s.do(f"tell({root}, '[[(p.kill(), p.wait()) for p in ps], os._exit(42)]')")
+        assert s.ask(f"wait({root})") == "status 42" and s.end() == 0
+
+
+@pytest.mark.thorough
+def test_a_stored_guest_keeps_a_signal_for_its_original(own_lab):
+    lab = own_lab("--set", "auto=none", nodes=2)
+    configure(lab, "n1", mem_total="1000000")
+    with servant(lab) as s, ThreadPoolExecutor() as pool:
+        s.move("n2")
+        for count, (sig, state) in enumerate(((signal.SIGSTOP, "T"), (signal.SIGCONT, "S"))):
+            (faults := Faults(lab)).set("n2", "after_dump", "hang")
+            expelled = pool.submit(expel_from_n2, lab, s.pid)
+            faults.wait("n2", "after_dump")
+            lab.signal("n2", pid_on(lab, "n2", s.pid), sig)
+            faults.clear("n2", "after_dump")
+            assert expelled.result() == "stored"
+            lab.run("n2", "mosctl noblock", check=True)
+            lab.wait_for(lambda count=count: lab.events("n1", kind="move", outcome="arrived", was="stored")[count:], "it is back")
+            both = ("n1", s.pid), ("n2", pid_on(lab, "n2", s.pid))
+            lab.wait_for(lambda both=both, state=state: all(state_on(lab, *p) == state for p in both), f"it has got {sig.name}")
+        assert s.ask("1") == 1 and s.end() == 0

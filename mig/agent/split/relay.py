@@ -250,7 +250,7 @@ class Relay:
 
 
 def _origin(packet: bytes) -> Origin | None:
-    if len(packet) != HEAD.size + _SENDER.size:  # from an older version
+    if len(packet) != HEAD.size + _SENDER.size:  # from an older version, or from outside the cell
         return None
     code, pid, uid, value = _SENDER.unpack_from(packet, HEAD.size)
     return Origin(pid=pid, uid=uid, value=value if code == SI_QUEUE else None)

@@ -86,6 +86,10 @@ class SplitSource(HostSource):
         inside = self._numbers().values()
         return {pid: abilities for pid, abilities in super().uses().items() if pid in inside}
 
+    def late_signals(self) -> list[tuple[int, int]]:
+        """Return those of the descendants. The root's stay with its original, and go the reverse deputy's way."""
+        return [(pid, sig) for pid, sig in super().late_signals() if pid != self.facts.pid]
+
     def _numbers(self) -> dict[int, int]:
         tree = set(procfs.tree(self.pid))
         return {p: inner for p, inner in self.guest.numbers().items() if p in tree}
