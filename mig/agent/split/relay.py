@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Collection
 from mig import timeouts
 from mig.channels.records import RunReader
 from mig.deputy.link import HEAD, SI_QUEUE
+from mig.kernel.ptrace import STOP_SIGNALS
 from mig.messages.children import Origin, Process
 from mig.tasks import Tasks
 
@@ -60,6 +61,7 @@ class Relay:
         self._is_waking = False
         self._is_continuing = False
         """Whether the stopped part was sent a SIGCONT, and has not reported its effect yet."""
+        self._held_stops: dict[int, Origin | None] = {}
         self._last_scan: Process | None = None
         self._reports: dict[int, Process] = {}
         self._group_turn = asyncio.Lock()
@@ -166,9 +168,10 @@ class Relay:
     def _on_signal(self, sig: int, origin: Origin | None, *, from_guest: bool) -> None:
         if sig == signal.SIGCONT:
             self._continues += 1
-            is_ours, self._is_waking, self._is_stop_ordered = self._is_waking and not from_guest, False, False
+            self._is_stop_ordered = False
             self._is_stopped &= not from_guest
-            if is_ours:  # if the part has stopped again, this has cancelled the order
+            if not from_guest and (self._is_waking or self._is_deputy_stopped()):  # the part has not had it, and may be stopped
+                self._is_waking = False
                 self._tasks.spawn(self._order_stop())
             if from_guest and self._last_scan is not None and self._last_scan.stopped and not self._rescan():
                 self._tasks.spawn(self._check_continued(self._last_scan, self._continues))
@@ -176,9 +179,17 @@ class Relay:
             self._forward(sig, origin)
 
     def _forward(self, sig: int, origin: Origin | None) -> None:
-        """Signal the part. A SIGSTOP waits for :meth:`resume` while a SIGCONT is under way, which it would discard or overtake."""
-        self._is_continuing |= sig == signal.SIGCONT and bool(self._stop_signal)
-        if sig != signal.SIGSTOP or not self._is_continuing:
+        """Signal the part. A stop signal is held while a SIGCONT is under way, which it would discard or overtake."""
+        if sig == signal.SIGCONT:
+            self._is_continuing, self._held_stops = bool(self._stop_signal), {}
+        if sig in STOP_SIGNALS and self._is_continuing:
+            self._held_stops.setdefault(sig, origin)
+        else:
+            self._signal_part(sig, origin)
+
+    def _on_part_changed(self, stop_signal: int) -> None:
+        held, self._held_stops, self._is_continuing, self._stop_signal = self._held_stops, {}, False, stop_signal
+        for sig, origin in held.items():
             self._signal_part(sig, origin)
 
     async def _check_continued(self, scan: Process, continues: int) -> None:
@@ -218,7 +229,7 @@ class Relay:
 
     async def stop(self, sig: int) -> None:
         """Stop the reverse deputy with the signal that has stopped the part."""
-        self._stop_signal, self._is_continuing = sig, False
+        self._on_part_changed(sig)
         await self._order_stop()
 
     async def _order_stop(self) -> None:
@@ -228,10 +239,11 @@ class Relay:
 
     def resume(self, *, has_exited: bool = False) -> None:
         """Continue the reverse deputy, because the part has continued or exited, unless the parent has stopped it again since."""
-        is_echo, self._is_continuing, self._stop_signal = self._is_continuing and not has_exited, False, 0
-        if self._is_stopped and is_echo:
-            self._signal_part(signal.SIGSTOP, None)
-        elif self._is_stop_ordered or (self._is_stopped and (has_exited or not self._is_deputy_stopped())):
+        if has_exited:
+            self._held_stops.clear()
+        is_stopped_again = signal.SIGSTOP in self._held_stops
+        self._on_part_changed(0)
+        if self._is_stop_ordered or (self._is_stopped and (has_exited or not (is_stopped_again or self._is_deputy_stopped()))):
             self._is_stopped = False
             self._continue()
 

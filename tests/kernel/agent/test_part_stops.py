@@ -61,3 +61,40 @@ def test_an_ordered_stop_that_outlasts_the_part_s_is_undone_and_not_forwarded() 
             assert not sent and len(woken) == 2
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_sigtstp_waits_until_the_part_has_continued(is_cancelled: bool) -> None:
+    """At the part's deputy it would discard the SIGCONT. The part would then report no new stop, for which its parent waits."""
+
+    async def run() -> None:
+        ours, deputy = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        sent = list[int]()
+        relay = Relay(ours, {}, {}, lambda sig, _: sent.append(sig), lambda *_: asyncio.sleep(0), lambda: None, ())
+        with ours, deputy:
+            await relay.stop(signal.SIGTSTP)
+            for sig in [signal.SIGCONT, signal.SIGTSTP] + [signal.SIGCONT] * is_cancelled:
+                deputy.sendall(HEAD.pack(b"S", sig, 1))
+            deputy.shutdown(socket.SHUT_WR)
+            await relay.run()
+            assert signal.SIGTSTP not in sent
+            relay.resume()
+            assert sent == [signal.SIGCONT, signal.SIGCONT if is_cancelled else signal.SIGTSTP]
+
+    asyncio.run(run())
+
+
+def test_a_stop_order_is_repeated_after_a_sigcont_that_the_part_has_not_had() -> None:
+    async def run() -> None:
+        ours, deputy = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        relay = Relay(ours, {}, {}, lambda *_: None, lambda *_: asyncio.sleep(0), lambda: None, (), is_deputy_stopped=lambda: True)
+        with ours, deputy:
+            await relay.stop(signal.SIGTSTP)
+            deputy.sendall(HEAD.pack(b"S", signal.SIGCONT, 0))
+            deputy.shutdown(socket.SHUT_WR)
+            await relay.run()
+            await asyncio.sleep(0)
+            for continues in (0, 1):
+                assert deputy.recv(HEAD.size, socket.MSG_DONTWAIT) == HEAD.pack(b"Z", signal.SIGTSTP, continues)
+
+    asyncio.run(run())
