@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,6 +37,7 @@ GROWTH = "time, s", "tenfold, s", "helpers, MiB", "tenfold, MiB"
 """The time of a first guest and the peak memory of its helpers on both nodes, for the usual amount of work and ten times that."""
 _PEAKS = "for pid in $(pgrep -x 'mig-(standby|agent|keeper|fileserver|relay)'); do grep VmHWM /proc/$pid/status; done; true"
 JOBS_PER_NODE = 2
+_IDLE_PIPES = 10
 _SETTLE_S = 0.3  # a guest's helpers clean up after it, and would compete with the next run
 
 
@@ -49,10 +51,11 @@ class Size(NamedTuple):
     commits: int
     mib: int
     files: int
+    idle: int
     trees: int = 1
 
 
-SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256, 1000), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4, 20)}
+SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256, 1000, 300), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4, 20, 3)}
 
 _CXX = """#include <algorithm>
 #include <iostream>
@@ -141,18 +144,34 @@ def _prepare_kinds(size: Size) -> None:
 def measure_kinds(size: Size, host: str) -> Times:
     """Time each workload at home, as a guest of n2, and by ssh to ``host``, in interleaved rounds."""
     _prepare_kinds(size)
-    found: Times = {}
-    for title, script in kinds(size).items():
-        bash = ["bash", "-ec", script]
-        away = ["mosrun", "-N", "n2", *bash]
-        commands = {HOME: bash, FIRST: away, GUEST: away, SSH: ["ssh", host, f"cd {DATA} && exec {shlex.join(bash)}"]}
-        found[title] = {place: [] for place in PLACES}
-        for _ in range(size.rounds):
-            for place, argv in commands.items():
-                if place == FIRST:
-                    _end_standby()
-                found[title][place].append(_time(argv))
+    found = {title: _time_places(script, host, size.rounds) for title, script in kinds(size).items()}
+    with _idle_processes(size.idle):
+        found[f"start and end, beside {size.idle} idle processes"] = _time_places(":", host, size.rounds)
     return found
+
+
+def _time_places(script: str, host: str, rounds: int) -> dict[str, list[float]]:
+    bash = ["bash", "-ec", script]
+    away = ["mosrun", "-N", "n2", *bash]
+    commands = {HOME: bash, FIRST: away, GUEST: away, SSH: ["ssh", host, f"cd {DATA} && exec {shlex.join(bash)}"]}
+    found: dict[str, list[float]] = {place: [] for place in PLACES}
+    for place, argv in [*commands.items()] * rounds:
+        if place == FIRST:
+            _end_standby()
+        found[place].append(_time(argv))
+    return found
+
+
+@contextlib.contextmanager
+def _idle_processes(count: int) -> Iterator[None]:
+    """Fill this node with sleeping processes that have open files, as a desktop has."""
+    with contextlib.ExitStack() as stack:
+        fds = [fd for _ in range(_IDLE_PIPES) for fd in os.pipe()]
+        for fd in fds:
+            stack.callback(os.close, fd)
+        for _ in range(count):
+            stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=fds, start_new_session=True))
+        yield
 
 
 def measure_round_trip(host: str) -> Times:
