@@ -19,7 +19,7 @@ from mig.homefs.coherence.dir_watch import NameChange
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.credentials import Credentials, Groups
-from mig.homefs.guest import Guest, Key
+from mig.homefs.guest import READS, WRITES, Guest, Key, is_own_file
 from mig.homefs.operations import Operations
 from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, MAKES_NAME, UNLOCKED, Deferred, ErrorWithBody, Request
 from mig.kernel import libc
@@ -249,7 +249,7 @@ class Channel:
             pass  # the connection is gone, and the mount with it
 
     def _retry_as_root(self, op: int, r: Request, uid: int, credentials: Credentials) -> bytes | Deferred | None:
-        """Retry a denied request as root if it executes an unreadable program or reopens a file that the guest holds; else return None."""
+        """Retry a denied request as root if it executes an unreadable program or reopens a held or own file; else return None."""
         out: bytes | Deferred | None
         o, rights = self._home.operations, self._rights
         own = r.node in o.nodes.by_id and not o.nodes.by_id[r.node].lent
@@ -266,7 +266,8 @@ class Channel:
         if op == p.LOOKUP:
             out = o.nodes.lend(r.node, p.name_at(r.body), rights.holds)
         elif op == p.OPEN:
-            out = o.open_held(r, rights.access)
+            is_owner = own and is_own_file(o.nodes.get(node).fd, self._guest.uid)
+            out = o.open_held(r, (lambda _: READS | WRITES) if is_owner else rights.access)
         elif op == p.OPENDIR:
             out = o.open_held_directory(r, rights.access)
         elif op == p.ACCESS and rights.access(o.nodes.get(r.node).key) is not None:

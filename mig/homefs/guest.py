@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import queue
+import stat
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -136,6 +137,16 @@ class OriginalFiles:
     def _work(self) -> None:
         while job := self._jobs.get():
             job()
+
+
+def is_own_file(fd: int, uid: int) -> bool:
+    """Return whether ``fd`` is a regular file to which ``uid`` could gain any access with chmod(2).
+
+    A restore may reopen such a file whatever its mode, because after a failure no process is left to show that the guest had it open.
+    File systems without blocks are excluded: procfs refuses chmod.
+    """
+    st = os.stat(fd)
+    return stat.S_ISREG(st.st_mode) and st.st_uid == uid and (fs := os.statvfs(fd)).f_blocks > 0 and not fs.f_flag & os.ST_RDONLY
 
 
 def scan(pids: Iterable[int]) -> Holdings:

@@ -11,7 +11,7 @@ from pathlib import PurePath
 
 from mig import paths
 from mig.homefs.credentials import Credentials
-from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
+from mig.homefs.guest import CHANGES, READS, RUNS, WRITES, is_own_file
 from mig.homefs.server import HomeServer
 from mig.kernel import syscalls
 from mig.os_errors import shortage
@@ -62,6 +62,8 @@ def _may(server: HomeServer, path: str, needs: int) -> bool:
             return False
         if needs & RUNS and not (os.access(file, os.X_OK, effective_ids=True) or os.access(file, os.R_OK, effective_ids=True)):
             return False
+        if is_own_file(fd, syscalls.setfsuid(-1)):
+            return True
         mode = (os.R_OK if needs & READS else 0) | (os.W_OK if needs & WRITES else 0)
         return bool(needs & CHANGES) or os.access(file, mode, effective_ids=True)
     finally:

@@ -247,3 +247,16 @@ def test_an_upgraded_system_library_is_reported(lab: LabUnderTest) -> None:
     job.go("b")
     assert job.result() == "new\n" and f"with another version of {library}" in event["reason"]
     job.sh(f"rm {library}", 0)
+
+
+@pytest.mark.thorough
+def test_it_keeps_writing_to_its_own_read_only_file(lab: LabUnderTest) -> None:
+    """git and cp create such files."""
+    text = "exec 3> result; chmod 444 result; echo one >&3; step a; echo two >&3; : > done"
+    job = Script(lab, "read-only", text, "-j", "n2")
+    job.at("a")
+    job.save()
+    job.kill_host()
+    assert lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid), "home has decided")[0]["outcome"] == "stored"
+    job.go("a")
+    assert job.result() == "one\ntwo\n"
