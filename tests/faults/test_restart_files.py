@@ -260,3 +260,24 @@ def test_it_keeps_writing_to_its_own_read_only_file(lab: LabUnderTest) -> None:
     assert lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid), "home has decided")[0]["outcome"] == "stored"
     job.go("a")
     assert job.result() == "one\ntwo\n"
+
+
+def named_in_loss(job: Script, *names: str) -> list[str]:
+    """Kill the job's host, and return which of ``names`` keep the job from restarting.  It is then forced to its end."""
+    lab = job.lab
+    job.kill_host()
+    lab.wait_for(lambda: any(lab.events(HOME, kind=kind, pid=job.pid) for kind in ("lost", "recover")), "home has decided")
+    job.go("a", "b")
+    assert not lab.events(HOME, kind="recover", outcome="stored", pid=job.pid)
+    why = job.stopped("lost", "lost")
+    assert job.recover("--force").returncode == 0
+    return [name for name in names if f"{job.directory}/{name} " in why]
+
+
+@pytest.mark.thorough
+def test_an_input_may_have_the_name_of_a_deleted_file(lab: LabUnderTest) -> None:
+    job = Script(lab, "suffix", "exec 3< 'in (deleted)'; step a; cat <&3", "-N", "n2", setup="echo old > 'in (deleted)'")
+    job.at("a")
+    job.save()
+    job.sh("echo new > 'in (deleted)'")
+    assert named_in_loss(job, "in (deleted)")

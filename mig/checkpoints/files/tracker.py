@@ -16,7 +16,7 @@ from mig.checkpoints.files.removed import RemovedFiles
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.operations import Deferred, Operations, Request
-from mig.homefs.undo.rollback.rights import User
+from mig.homefs.undo.rollback.rights import User, reading
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 
@@ -75,8 +75,9 @@ class Tracker:
     def path(self, fd: int) -> tuple[bytes, bool]:
         """Return the path under which the guest knows the file ``fd``, and whether the file still has that name."""
         with syscalls.as_root():
-            path = os.readlink(b"/proc/self/fd/%d" % fd).removeprefix(self.root)
-        return path.removesuffix(_DELETED), not path.endswith(_DELETED)
+            path = os.readlink(b"/proc/self/fd/%d" % fd)
+        is_named = not path.endswith(_DELETED) or _leads_to(path, fd)  # a real name may end like that too
+        return (path if is_named else path.removesuffix(_DELETED)).removeprefix(self.root), is_named
 
     def wrap(self, table: Table, o: Operations, *, is_root: bool) -> Table:
         """Return ``table`` with tracking handlers.  Unless the guest ``is_root``, root's requests come from a restore and are not
@@ -217,6 +218,13 @@ class Tracker:
             for path in self.scratch():
                 if path.startswith(old + b"/"):
                     self.add(new + path.removeprefix(old))
+
+
+def _leads_to(path: bytes, fd: int) -> bool:
+    try:
+        return os.path.samestat(reading(lambda: os.lstat(path)), os.stat(fd))
+    except OSError:
+        return False
 
 
 def _plainly(path: bytes | str, flags: int) -> int:
