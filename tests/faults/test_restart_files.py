@@ -281,3 +281,24 @@ def test_an_input_may_have_the_name_of_a_deleted_file(lab: LabUnderTest) -> None
     job.save()
     job.sh("echo new > 'in (deleted)'")
     assert named_in_loss(job, "in (deleted)")
+
+
+LISTS = """perl -e '
+    opendir $_, $_ and scalar readdir $_ for "same", "reordered";
+    open F, ">at-a"; select undef, undef, undef, 0.1 until -e "go-a";
+    1 while readdir "same"; unlink "reordered/$_" while $_ = readdir "reordered"'
+step b
+"""
+
+
+@pytest.mark.thorough
+def test_it_does_not_continue_a_listing_that_the_undo_has_reordered(lab: LabUnderTest) -> None:
+    """A lab's files are on a tmpfs, where a restored name gets a new offset."""
+    setup = "for d in same reordered; do mkdir $d; seq -f $d/%0200g 200 | xargs touch; done"
+    job = Script(lab, "listing", LISTS, "-N", "n2", setup=setup)
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh("touch same/new; rm same/*001 same/*200")
+    assert named_in_loss(job, "same", "reordered") == ["reordered"]

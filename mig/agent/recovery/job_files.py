@@ -151,6 +151,8 @@ class JobFiles:
         if self._inputs is not None and (upgraded := self._inputs.verdict.upgraded):
             more = f" and {len(upgraded) - 1} other libraries" if upgraded[1:] else ""
             found.append(f"it repeats its work since the checkpoint with another version of {upgraded[0]}{more}; check its results")
+        if self._inputs is not None and (relisted := self._inputs.verdict.relisted):
+            found.append(f"it was listing {', '.join(relisted)}, and may get some names there twice; check its results")
         return found
 
     async def are_unchanged(self) -> bool:

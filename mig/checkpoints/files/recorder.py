@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from mig.checkpoints.files import ACCESSES, COPIES, removed
+from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
@@ -145,8 +145,21 @@ class Recorder:
         self._tracker.unhashed |= {(e.dev, e.ino) for e in entries.values() if e.digest and not e.whole}
         if not self._is_frozen:
             self._tracker.hasher.wait(_HASHING_S)
+        offsets = list(self._directory_offsets(copies)) if self._is_frozen else []
         self._is_frozen = False
-        return sorted([*entries.values(), *uncovered], key=lambda e: e.path)
+        return sorted([*entries.values(), *uncovered, *offsets], key=lambda e: e.path)
+
+    def _directory_offsets(self, copies: Copies) -> Iterator[Entry]:
+        """Yield an entry for each directory that the guest has open."""
+        for d in [d for mount in self._server.mounts() for d in list(mount.operations.handles.directories.values())]:
+            try:
+                path, named = self._tracker.path(d.fd)
+                names = d.names or dir_offsets.read(d.fd, 0, self._user)
+                if named and names and ((st := os.stat(d.fd)).st_dev, st.st_ino) == d.key:
+                    yield dir_offsets.record(path or b"/", names, copies)
+            except OSError as e:  # closed or removed just now
+                if shortage(e):
+                    raise
 
     def _held(self) -> dict[bytes, tuple[Entry, int]]:
         """Return the regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""

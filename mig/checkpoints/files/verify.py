@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from collections.abc import Iterator
@@ -10,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mig.checkpoints.disk import CheckpointDir, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, dir_offsets
 from mig.checkpoints.files.copies import Copies
-from mig.checkpoints.files.entry import APPENDED, READ, WRITTEN, Entry
+from mig.checkpoints.files.entry import APPENDED, OFFSETS, READ, WRITTEN, Entry
 from mig.checkpoints.files.marks import BLANK
 from mig.criu import images
 from mig.criu.opened_paths import opened
@@ -37,6 +38,8 @@ class Verdict:
     """Large files in a guard's replica or on a tmpfs that could be compared only by size, mtime and samples."""
     upgraded: list[str] = field(default_factory=list, compare=False)
     """System libraries that the job has loaded since the checkpoint, and that have changed."""
+    relisted: list[str] = field(default_factory=list, compare=False)
+    """Directories that the job had read to their end, and in which it gets names again if it reads on."""
     old: dict[str, str] = field(default_factory=dict)
     """Open or mapped files that were replaced, each with the copy that the job continues with."""
 
@@ -63,7 +66,10 @@ class Inputs:
             path: needs for path, needs in opened(img)
             if needs != CHANGES and (path.startswith("/dev/shm/") or not f"{path}/".startswith(_OF_THE_CELL))
         }  # fmt: skip
-        self._mapped = {os.path.normpath(f.name): f.size for f in images.list_files(img) if f.size}
+        files = images.list_files(img)
+        self._offsets = sorted({(os.path.normpath(f.name), f.pos) for f in files if f.pos})
+        self._listings = [e for e in entries if e.use == OFFSETS]
+        self._mapped = {os.path.normpath(f.name): f.size for f in files if f.size}
         """The sizes of programs and libraries, which CRIU compares."""
         self._seen: dict[str, tuple[int, ...] | None] = {}
         self.verdict = Verdict()
@@ -91,6 +97,8 @@ class Inputs:
                     verdict.changed.append(f"{e.name} {_UNCERTAIN}")
                 elif e.is_sampled(fd):
                     verdict.sampled.append(e.name)
+        for path, offset in self._offsets:
+            self._check_listing(path, offset, verdict)
         for library, version in self._since.loaded.items():
             with self._found(os.fsdecode(library)) as fd:
                 if fd < 0 or ((st := os.stat(fd)).st_size, st.st_mtime_ns) != version:
@@ -104,6 +112,28 @@ class Inputs:
         """Return whether :meth:`check` would give the same verdict now.  Fast if no file was touched."""
         before = self.verdict
         return self._versions().items() <= self._seen.items() or self.check() == before
+
+    def _check_listing(self, path: str, offset: int, verdict: Verdict) -> None:
+        """Add ``path`` to the verdict if it is a directory in which ``offset`` has changed its meaning."""
+        key = dir_offsets.entry_path(os.fsencode(path))
+        if path not in self._open or not (listings := [e for e in self._listings if e.path == key]):
+            return
+        with self._found(path) as fd:
+            if fd < 0 or not stat.S_ISDIR(os.stat(fd).st_mode):
+                return
+            now = dir_offsets.read(fd, 0, self._user)
+            try:
+                rest = dir_offsets.read(fd, offset, self._user)
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.ENOENT):  # the offset is of another file system
+                    raise
+                rest = []
+        if all(dir_offsets.continues(e, self._copies, offset, now, rest) for e in listings):
+            return
+        if any(dir_offsets.is_at_end(e, offset) for e in listings):
+            verdict.relisted.append(path)
+        else:
+            verdict.changed.append(f"{path} has its names in another order, so the job, which was listing it, would skip or repeat some")
 
     def _held(self, e: Entry, fd: int, verdict: Verdict) -> str:
         if fd < 0:
