@@ -302,3 +302,30 @@ def test_it_does_not_continue_a_listing_that_the_undo_has_reordered(lab: LabUnde
     job.at("b")
     job.sh("touch same/new; rm same/*001 same/*200")
     assert named_in_loss(job, "same", "reordered") == ["reordered"]
+
+
+@pytest.mark.thorough
+def test_jobs_in_one_temporary_directory_all_survive_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
+    """Each has copies of the other's files, which it must leave to that job.  Their own come back with all attributes."""
+    lab = own_lab("--set", "auto=none")
+    lab.run(HOME, "mkdir /tmp/both && cd /tmp/both && echo old | tee one two one.log two.log", 1000, check=True)
+    text = """cd /tmp/both; N=${D##*/}; xattr() { /usr/bin/python3 -Sc "import os; print(os.$1xattr('$N.own', 'user.a', $2))"; }
+        echo own > $N.own; xattr set "b'value'"; chmod 200 $N.own
+        step a; echo new >> $N.log; step b; echo new >> $N; step c
+        echo $(stat -c %a $N.own; chmod 600 $N.own; cat $N $N.log $N.own; xattr get) > $D/result; : > $D/done"""
+    jobs = [Script(lab, name, text, "-h") for name in ("one", "two")]
+    for job in jobs:
+        job.at("a")
+    for job in jobs:
+        job.go("a")
+        job.at("b")
+        job.save()
+    for job in jobs:
+        job.go("b")
+        job.at("c")
+    restart_home(lab)
+    lab.wait_for(lambda: len(lab.events(HOME, kind="recover")) >= 2, "home has decided")
+    assert [e["reason"] for e in lab.events(HOME, kind="recover", outcome="failed")] == []
+    for job in jobs:
+        job.go("c")
+    assert [job.result() for job in jobs] == ["200 old new old new own b'value'\n"] * 2

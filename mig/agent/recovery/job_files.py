@@ -12,7 +12,7 @@ from mig import timeouts
 from mig.agent.resources.fileserver_link import WHO_KILLED, FileServerLink
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses, removed, scratch
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, other_jobs, removed, scratch
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry
 from mig.checkpoints.files.verify import Inputs
@@ -34,6 +34,8 @@ class JobFiles:
         self._introduced = False
         self._large: set[tuple[int, int]] = set()
         self._synced: set[bytes] = set()
+        self._left: set[bytes] = set()
+        """Temporary files that other jobs restore. The job is told if it misses one."""
         self._inputs: Inputs | None = None
         self._offsets: dict[int, tuple[FileServerLink, dict[int, int]]] = {}
         """By checkpoint: the file server that can rewind the shared offsets to it, and what they were."""
@@ -111,6 +113,7 @@ class JobFiles:
         self._offsets[number] = self._resources.files, self._shared_offsets()
         paths = [e.path for e in entries if e.use & USED]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
+        gone += await asyncio.to_thread(lambda: [path for path in self._left if not os.path.lexists(path)])
         self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
 
@@ -121,7 +124,9 @@ class JobFiles:
         user, root, lost = user_of(kept), kept.about().root, []
         view = self._resources.view
         if booted and not root and view is None:
-            lost = scratch.restore([Entry.from_map(m) for m in state.files or ()], Copies(kept.directory / COPIES), user)
+            entries = [Entry.from_map(m) for m in state.files or ()]
+            self._left = other_jobs.left_to_others(kept, number, entries)
+            lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large
         if reasons := verdict.fatal + ([] if force else lost + verdict.changed):

@@ -140,7 +140,7 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
                     loaded.setdefault(path, (size, mtime))
                 case ["named", bytes(path)]:
                     named.add(path)
-                case ["read", dict(fields)] if not _is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
+                case ["read", dict(fields)] if not is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
                     read.setdefault(e.path, e)
     return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded)
 
@@ -181,7 +181,8 @@ def _records(data: bytes) -> list[Any]:
     return records
 
 
-def _is_below(path: bytes, named: set[bytes]) -> bool:
+def is_below(path: bytes, named: set[bytes]) -> bool:
+    """Return whether ``path`` or one of its ancestors is in ``named``."""
     while path and path not in named:
         path = path.rpartition(b"/")[0]
     return bool(path)

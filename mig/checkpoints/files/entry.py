@@ -44,6 +44,8 @@ class Entry(Mapped):
     digest: bytes = b""  # empty: the user may not read it
     whole: bool = False  # the digest is of all contents, not of samples
     target: bytes = b""
+    gid: int = -1  # this and xattrs only for temporary files, and not from older versions
+    xattrs: bytes = b""  # a msgpack map, with the ACLs; empty: there are none
 
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:

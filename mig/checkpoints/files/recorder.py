@@ -16,11 +16,12 @@ from typing import NamedTuple
 from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
+from mig.checkpoints.files.scratch import packed_xattrs
 from mig.checkpoints.files.tracker import Tracker
 from mig.homefs.access_log import Table
 from mig.homefs.mount import Layer, Mount
 from mig.homefs.server import HomeServer
-from mig.homefs.undo.rollback.rights import User, acting_as
+from mig.homefs.undo.rollback.rights import User, acting_as, permitted
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import openers, syscalls
 from mig.messages.file_server import TrackFiles
@@ -32,6 +33,8 @@ LARGEST_INPUT = 64 << 20
 """Largest input file to copy; CRIU cannot restore a larger one as a deleted file (:data:`mig.criu.options.GHOST_LIMIT`)."""
 MOST_USED, MOST_NEAR = 5000, 1000
 """Maximum names in /tmp to list: those that the job has used, and others in the same directories."""
+_MOST_XATTR_BYTES = 1 << 20
+"""Maximum size of their extended attributes, because a manifest must fit into one message."""
 _HASHING_S = 3.0
 """Seconds for which a checkpoint waits for the digests of large files, while the guest runs."""
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -132,7 +135,8 @@ class Recorder:
             if not stat.S_ISREG(e.mode):
                 continue
             volatile = e.path in scratch
-            e.use |= scratch[e.path].use if volatile else 0
+            if volatile:
+                e.use, e.gid, e.xattrs = e.use | scratch[e.path].use, scratch[e.path].gid, scratch[e.path].xattrs
             copy = e.size <= room[volatile] and (volatile or (e.use == READ and e.size <= LARGEST_INPUT))
             room[volatile] -= e.size * copy
             before, fd = known.get(e.version), held[e.path][1] if e.path in held else None
@@ -184,14 +188,18 @@ class Recorder:
         """Return the job's files that a boot would remove and, if there are too many, unrestorable entries that stand for the rest."""
         out: dict[bytes, Entry] = {}
         uncovered: list[Entry] = []
+        xattr_bytes = 0
 
         def add(path: bytes, st: os.stat_result, use: int, most: int) -> bool:
-            if len(out) >= most and stat.S_ISREG(st.st_mode):
+            nonlocal xattr_bytes
+            if (len(out) >= most or xattr_bytes > _MOST_XATTR_BYTES) and stat.S_ISREG(st.st_mode):
                 uncovered.append(Entry.of(path, st))
                 return False
             while path not in out and path + b"/" not in VOLATILE and not stat.S_ISSOCK(st.st_mode):
                 e = out[path] = Entry.of(path, st, use)
                 e.target = os.readlink(path) if stat.S_ISLNK(st.st_mode) else b""
+                e.gid, e.xattrs = st.st_gid, b"" if e.target else packed_xattrs(path)
+                xattr_bytes += len(e.xattrs)
                 st = os.lstat(path := os.path.dirname(path))
             return True
 
@@ -226,7 +234,8 @@ class Recorder:
                     found = syscalls.open_directly(e.path, _PATH) if held is None else os.open(f"/proc/self/fd/{held}", os.O_PATH)
                     stack.callback(os.close, found)
                     if (os.stat(found).st_dev, os.stat(found).st_ino) == (e.dev, e.ino):
-                        stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+                        with permitted((found, os.R_OK)):
+                            stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
             except OSError as error:
                 if shortage(error):
                     raise

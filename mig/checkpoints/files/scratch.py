@@ -3,19 +3,38 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
+import time
 from collections.abc import Sequence
+
+import msgpack
 
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import LISTING, USED, Entry, chunks
-from mig.homefs.undo.rollback.rights import User, acting_as
+from mig.homefs.undo.rollback.rights import User, acting_as, permitted
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
 from mig.os_errors import shortage
 
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+def packed_xattrs(path: bytes) -> bytes:
+    """Return :attr:`Entry.xattrs` for ``path``: the extended attributes that an owner can set.  Raises ``OSError`` for a shortage."""
+    try:
+        if not (names := [n for n in os.listxattr(path, follow_symlinks=False) if n.startswith(("user.", "system.posix_acl_"))]):
+            return b""
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, fd := os.open(path, _PATH))
+            stack.enter_context(permitted((fd, os.R_OK)))
+            return bytes(msgpack.packb({os.fsencode(name): os.getxattr(f"/proc/self/fd/{fd}", name) for name in names}))
+    except OSError as e:  # it is gone or another's, or the file system has none
+        if shortage(e):
+            raise
+        return b""
 
 
 def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
@@ -41,6 +60,7 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     with acting_as(user):
         for e in reversed(made.values()):
             if stat.S_ISDIR(e.mode):
+                _set_group_and_xattrs(e, e.path)  # last, so that its restored files inherit no default ACL
                 os.chmod(e.path, stat.S_IMODE(e.mode))
                 os.utime(e.path, ns=(e.mtime, e.mtime))
     return problems
@@ -72,9 +92,28 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
         stack.callback(os.close, fd := os.open(name, _PATH, dir_fd=directory))
         if (st := os.stat(fd)).st_uid not in (e.uid, user.uid):
             return f"it belongs to user {st.st_uid} since the boot"
+        if stat.S_ISDIR(e.mode) and _is_placeholder(st, user):
+            made.setdefault((e.dev, e.ino), e)
         # what the job has open is compared later, and a file that the boot has left is as the undo has left it
         replaced = e.use == USED and st.st_ino != e.ino
         return "another file has this name since the boot" if (replaced or stat.S_ISDIR(e.mode)) and not e.matches(fd) else ""
+
+
+def _is_placeholder(st: os.stat_result, user: User) -> bool:
+    """Return whether this is a directory as an undo recreates it after a boot, without knowing its attributes."""
+    booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return stat.S_ISDIR(st.st_mode) and st.st_mode & 0o777 == 0o700 and st.st_uid == user.uid and st.st_mtime >= booted
+
+
+def _set_group_and_xattrs(e: Entry, file: bytes | int) -> None:
+    with contextlib.suppress(PermissionError):  # the user is not in that group
+        os.chown(file, -1, e.gid)
+    for name, value in sorted(msgpack.unpackb(e.xattrs).items(), reverse=True) if e.xattrs else ():  # an ACL may end the write access
+        try:
+            os.setxattr(file, name, value)
+        except OSError as error:
+            if error.errno != errno.EOPNOTSUPP:  # after an import, /tmp may be another kind of file system
+                raise
 
 
 def _create(e: Entry, source: int, directory: int) -> None:
@@ -84,6 +123,7 @@ def _create(e: Entry, source: int, directory: int) -> None:
     try:
         for data in chunks(source, e.size):
             write_all(fd, data)
+        _set_group_and_xattrs(e, fd)
         os.fchmod(fd, stat.S_IMODE(e.mode) & 0o777)
         os.utime(fd, ns=(e.mtime, e.mtime))
         os.link(temporary, os.path.basename(e.path), src_dir_fd=directory, dst_dir_fd=directory)

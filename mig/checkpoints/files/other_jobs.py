@@ -1,0 +1,53 @@
+"""Decide which temporary files a job leaves to the other jobs that resume after the same boot.
+
+A checkpoint has copies of files that merely lie near the job's own.  Another job may have changed them, and needs them as of its own
+checkpoint: it would take any other copy for a stranger's file, and not resume.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from mig.checkpoints import disk
+from mig.checkpoints.files import ACCESSES, accesses
+from mig.checkpoints.files.entry import USED, Entry
+from mig.homefs.undo import records as r
+from mig.homefs.undo.writer.generation import directory_of, numbers_in
+from mig.kernel import pidfd
+
+
+def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Entry]) -> set[bytes]:
+    """Return the paths in the manifest of the checkpoint ``number`` that its job has not used, and another job has changed.  Blocks."""
+    read = {e.path for e in accesses.since(kept.directory / ACCESSES, number).read}
+    near = {e.path: e for e in manifest if not e.use and e.path not in read}
+    mine, claimed = kept.about(), set[bytes]()
+    for other in disk.everything() if near else ():
+        with contextlib.suppress(disk.Damaged, r.Damaged, FileNotFoundError):  # it will not resume, or has just done so
+            about = other.about()
+            resumes = about.every and not about.failed and not about.root and about.boot in (mine.boot, pidfd.boot_id())
+            if other.name == kept.name or about.uid != mine.uid or not resumes:
+                continue
+            for e in (Entry.from_map(m) for last in other.numbers()[-1:] for m in other.state(last).files or ()):
+                if e.use & USED and (own := near.get(e.path)) and (own.digest, own.target) != (e.digest, e.target):
+                    claimed.add(e.path)
+            claimed.update(_changed(str(other.undo)))
+    return {path for path in near if accesses.is_below(path, claimed)}
+
+
+def _changed(undo: str) -> Iterator[bytes]:
+    """Yield the paths of the files and names that were changed according to the undo log in the directory ``undo``."""
+    for number in numbers_in(undo):
+        directories: dict[int, bytes] = {}
+        for record, _ in r.whole(Path(directory_of(undo, number), "log").read_bytes()):
+            if isinstance(record, r.Found) and stat.S_ISDIR(record.mode):
+                directories[record.slot] = record.path
+            elif isinstance(record, r.Found):
+                yield record.path
+            elif isinstance(record, r.NAMES) and record.directory in directories:  # else the job has created that directory
+                yield os.path.join(directories[record.directory], record.name)
+            if isinstance(record, r.Rename) and record.new_directory in directories:
+                yield os.path.join(directories[record.new_directory], record.new_name)
