@@ -49,10 +49,12 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert spread["total"] > 0 and spread["ideal"] > 0 and "ten loops" in said
     (saved,) = result["checkpoints"].values()
     assert saved.keys() == {*saving.COMPARED, *saving.COMPARED.values()} and "checkpoints" in said
-    assert result["away"].keys() == away_work.kinds(away_work.SIZES["quick"]).keys() and "guest ÷ ssh" in said
+    workloads = away_work.kinds(away_work.SIZES["quick"]).keys()
+    assert result["away"].keys() == {*workloads, "start and end, beside 3 idle processes"} and "guest ÷ ssh" in said
     assert result["away_delayed"].keys() == {*result["away"], away_work.ROUND_TRIP} and "with a round trip of" in said
-    assert result["crowd"].keys() == result["away"].keys() and "jobs at once" in said
-    assert len(result["growth"]) == 7 and all(value > 0 for row in result["growth"].values() for (value,) in row.values())
+    assert result["crowd"].keys() == workloads and "jobs at once" in said
+    assert list(result["growth"]) == list(workloads)[3:]
+    assert all(value > 0 for row in result["growth"].values() for (value,) in row.values())
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
     assert len(result["parallel"]["programs"]) == 3 and all(title in said for title in result["parallel"]["programs"])
