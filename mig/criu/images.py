@@ -353,6 +353,7 @@ def _open_as_paths(held: Collection[int], entries: Iterable[Any]) -> bool:
     places = [e.reg for e in entries if e.HasField("reg") and stat.S_ISDIR(e.reg.mode) and e.id not in held]
     for reg in places:
         reg.flags |= os.O_PATH
+        reg.ClearField("mode")  # CRIU would refuse the directory after a chmod g+s
     return bool(places)
 
 

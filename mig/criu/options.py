@@ -56,4 +56,5 @@ def restore(img_fd: int, log_file: str = "restore.log", *, lazy: bool = False) -
     req.opts.rst_sibling = True
     req.opts.notify_scripts = True
     req.opts.lazy_pages = lazy
+    req.opts.skip_file_rwx_check = True  # a chmod does not affect open files; their type and set-ID bits are still compared
     return req

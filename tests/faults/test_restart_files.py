@@ -329,3 +329,16 @@ def test_jobs_in_one_temporary_directory_all_survive_a_boot(own_lab: Callable[..
     for job in jobs:
         job.go("c")
     assert [job.result() for job in jobs] == ["200 old new old new own b'value'\n"] * 2
+
+
+@pytest.mark.thorough
+def test_it_is_restarted_after_its_directory_was_shared_with_a_group(lab: LabUnderTest) -> None:
+    text = "exec 3> result 4< input; echo one >&3; step a; cat <&4 >&3; : > done"
+    job = Script(lab, "shared-later", text, "-j", "n2", setup="echo two > input; chmod 600 input")
+    job.at("a")
+    job.save()
+    job.sh("chmod g+rw input result; chmod g+ws .")
+    job.kill_host()
+    assert lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid), "home has decided")[0]["outcome"] == "stored"
+    job.go("a")
+    assert job.result() == "one\ntwo\n"
