@@ -75,6 +75,8 @@ def _packet(sender: Local, to: Local, data: bytes) -> bytes:
 
 def deliver(device: int, packet: bytes) -> None:
     """Write an oversized datagram's packet to a cell's device, flagged so that its checksum is not verified. Raises ``OSError``."""
+    if device < 0:  # fcntl would raise ValueError
+        raise OSError(errno.ENODEV, "its cell has no network device")
     mac = interfaces.mac_address(device)
     ethernet = struct.pack(">6s6xH", mac, _ETH_P_IPV6 if packet[0] >> 4 == 6 else _ETH_P_IP) if mac else b""
     framed = struct.pack("=BBHHHH", _NEEDS_CHECKSUM, 0, 0, 0, len(ethernet) + transport(packet)[1], _CHECKSUM_AT) + ethernet + packet
