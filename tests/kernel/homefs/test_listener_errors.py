@@ -16,6 +16,11 @@ import logging
 from mig.homefs.coherence.mappings import NullListener
 NullListener.warn = lambda self, text, unreliable: logging.error("warned: %s", text)
 """
+_FAILS_ON_LONG_PATHS = """
+import os
+from mig.kernel import procfs
+procfs.readlink = os.readlink
+"""
 _READER = """
 m = __import__('mmap').mmap(os.open({!r}, os.O_RDONLY), 0, prot=1)
 say(m[:].decode()); sys.stdin.readline(); say(m[:].decode())
@@ -41,9 +46,20 @@ def test_a_lease_is_broken_while_the_server_has_no_free_descriptor() -> None:
         assert "warned" not in home.log.read_text()
 
 
-def test_an_event_that_cannot_be_handled_is_reported_and_blocks_nobody() -> None:
-    """/proc cannot show a path that is longer than a page."""
+def test_a_write_through_a_path_that_proc_cannot_show_reaches_the_guest() -> None:
     with served(_LOGS_WARNINGS) as home:
+        home.run("open('deep', 'w').write('old')")
+        guest = home.host().start(_READER.format("deep"))
+        assert guest.line() == "old"
+        home.run(f"top = os.getcwd()\n{_DESCEND}os.link(top + '/deep', 'deep'); {_WRITER.format('deep')}")
+        guest.go_on()
+        assert guest.line() == "new"
+        guest.end()
+        assert "warned" not in home.log.read_text()
+
+
+def test_an_event_that_cannot_be_handled_is_reported_and_blocks_nobody() -> None:
+    with served(_LOGS_WARNINGS + _FAILS_ON_LONG_PATHS) as home:
         home.run("for name in 'deep', 'plain': open(name, 'w').write('old')")
         guest = home.host().start("deep = open('deep')" + _READER.format("plain"))
         assert guest.line() == "old"
