@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
@@ -86,10 +85,10 @@ def threads_with_own_table(pid: int) -> Iterator[int]:
 
 def _present_names(pid: int, table: _Table) -> dict[int, str]:
     """Read the paths again, because any process may have renamed or removed the files."""
-    found = {}
+    found, tid = {}, procfs.live_thread(pid)
     for fd in table.named:
         try:
-            found[fd] = os.readlink(f"/proc/{pid}/fd/{fd}")
+            found[fd] = procfs.readlink(f"/proc/{tid}/fd/{fd}")
         except OSError:
             continue  # closed meanwhile
     return found
