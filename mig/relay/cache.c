@@ -28,7 +28,7 @@
 enum { PIN = 4096 };
 enum { WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 
-enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
+enum { SLOTS = 1 << 14, LOCAL_OPENS = 1024, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
 enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */
 enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only when the caller runs again */
 
@@ -51,7 +51,6 @@ struct local_open {
 	uint64_t handle;
 	long pin_at, slack; /* slack: how much earlier it may join another PIN */
 	uint32_t generation;
-	int pinned;
 };
 
 /* The whole contents of a file, which came with the reply to its OPEN. */
@@ -68,7 +67,7 @@ struct directory_end {
 
 struct cache {
 	struct shared *shared;
-	int users, opens;
+	int users, opens, pinned; /* the pinned opens come first, so that a program's many libraries slow no other request */
 	uint32_t drops, handles, generations[GENERATIONS];
 	struct entry *waiting, *slots[SLOTS];
 	struct local_open open[LOCAL_OPENS];
@@ -285,7 +284,7 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
 	long delay = e->is_leased ? PIN_LEASED_MS : PIN_MS;
-	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + delay, delay / 2, e->generation, 0};
+	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms() + delay, delay / 2, e->generation};
 	return 1;
 }
 
@@ -320,17 +319,19 @@ static void keep_small(struct cache *k, const struct entry *open, uint64_t handl
 static int release(struct conn *c, const struct fuse_in_header *in, uint64_t handle)
 {
 	struct cache *k = c->cache;
-	for (struct local_open *o = k->open; o < k->open + k->opens; o++)
-		if (o->handle == handle) {
-			int pinned = o->pinned;
-			*o = k->open[--k->opens];
-			return !pinned && fuse_reply(c->plain, in->unique, 0, NULL, 0);
+	for (int i = handle & LOCAL_HANDLE ? k->opens : 0; i--;)
+		if (k->open[i].handle == handle) {
+			int is_pinned = i < k->pinned;
+			if (is_pinned)
+				k->open[i] = k->open[--k->pinned], i = k->pinned;
+			k->open[i] = k->open[--k->opens];
+			return !is_pinned && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 		}
 	return 0;
 }
 
-/* Insert a PIN before the n bytes at message, and return the new length. */
-static size_t pin(struct local_open *o, unsigned char *message, size_t n)
+/* Insert a PIN before the n bytes at message, and return the new length. o may change places with an earlier open. */
+static size_t pin(struct cache *k, struct local_open *o, unsigned char *message, size_t n)
 {
 	struct {
 		struct fuse_in_header in;
@@ -339,7 +340,10 @@ static size_t pin(struct local_open *o, unsigned char *message, size_t n)
 	m.in.len = sizeof m, m.in.opcode = PIN, m.in.unique = 0;
 	memmove(message + sizeof m, message, n);
 	memcpy(message, &m, sizeof m);
-	o->pinned = 1;
+	if (o >= k->open + k->pinned) {
+		struct local_open first = k->open[k->pinned];
+		k->open[k->pinned++] = *o, *o = first;
+	}
 	return n + sizeof m;
 }
 
@@ -407,9 +411,10 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	}
 	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || ((in.opcode == FUSE_MKDIR || old_at) && in.uid);
 	fuse_add_flag(message, HAS_CACHE | (cacheable ? WOULD_CACHE | WANTS_LEASE : 0) | (lists ? WANTS_LISTING : 0));
-	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
-		if ((!o->pinned && o->in.nodeid == in.nodeid && !releases(in.opcode)) || (in.opcode == FUSE_OPENDIR && !in.uid))
-			n = pin(o, message, n);
+	int pins_all = in.opcode == FUSE_OPENDIR && !in.uid;
+	for (struct local_open *o = k->open + (pins_all ? 0 : k->pinned); o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
+		if (pins_all || (o->in.nodeid == in.nodeid && !releases(in.opcode)))
+			n = pin(k, o, message, n);
 	return n;
 }
 
@@ -471,9 +476,10 @@ static long pin_due(const struct cache *k, const struct local_open *o)
 int cache_timeout(struct conn *c)
 {
 	long first = -1;
-	for (int i = 0; c->cache && i < c->cache->opens; i++)
-		if (!c->cache->open[i].pinned && (first < 0 || pin_due(c->cache, &c->cache->open[i]) < first))
-			first = pin_due(c->cache, &c->cache->open[i]);
+	const struct cache *k = c->cache;
+	for (int i = k ? k->pinned : 0; k && i < k->opens; i++)
+		if (first < 0 || pin_due(k, &k->open[i]) < first)
+			first = pin_due(k, &k->open[i]);
 	if (first < 0)
 		return -1;
 	long left = first - now_ms();
@@ -486,8 +492,8 @@ size_t cache_overdue(struct conn *c, unsigned char *message)
 	if (cache_timeout(c))
 		return 0;
 	long now = now_ms();
-	for (struct local_open *o = c->cache->open; o < c->cache->open + c->cache->opens; o++)
-		if (!o->pinned && now + o->slack >= pin_due(c->cache, o))
-			n = pin(o, message, n);
+	for (struct local_open *o = c->cache->open + c->cache->pinned; o < c->cache->open + c->cache->opens; o++)
+		if (now + o->slack >= pin_due(c->cache, o))
+			n = pin(c->cache, o, message, n);
 	return n;
 }
