@@ -29,6 +29,7 @@ enum { PIN = 4096 };
 enum { WANTS_LISTING = 16, WANTS_LEASE = 256 }; /* in the last two bytes of a request's header */
 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 1024, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, NAME_MAX_BYTES = 256 };
+enum { WAYS = 4, OPEN_BONUS_MS = 60000 };
 enum { PIN_MS = 50, PIN_LEASED_MS = 1000 };  /* most processes of a build have closed their libraries by then */
 enum { NEGATIVE_MS = MISSING_MS - 500 };     /* the kernel starts a timeout only when the caller runs again */
 
@@ -136,9 +137,28 @@ void cache_copy_generations(const struct cache *k, uint32_t to[GENERATIONS])
 		to[i] = atomic_load_explicit(&k->shared->generations[i], memory_order_relaxed) + k->generations[i] + k->drops;
 }
 
+static int opens(uint32_t opcode)
+{
+	return opcode == FUSE_OPEN || opcode == FUSE_OPENDIR;
+}
+
+/* Newer replies are worth more, and so are opens, which do not time out. */
+static long worth(const struct entry *e)
+{
+	return e->sent_at + (opens(e->in.opcode) ? OPEN_BONUS_MS : 0);
+}
+
+/* Return the slot that has the reply to this request, or else the one that it would replace. The cache is set-associative. */
 static struct entry **slot(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
 {
-	return &k->slots[fuse_hash(in, body) % SLOTS];
+	struct entry **set = &k->slots[fuse_hash(in, body) % (SLOTS / WAYS) * WAYS], **victim = set;
+	for (struct entry **at = set; at < set + WAYS; at++) {
+		if (!*at || fuse_is_same(&(*at)->in, (*at)->body, in, body))
+			return at;
+		if (worth(*at) < worth(*victim))
+			victim = at;
+	}
+	return victim;
 }
 
 /* -- listings ----------------------------------------------------------------------------------------------------------------- */
@@ -237,11 +257,6 @@ static void keep_end(struct cache *k, const struct entry *e, const unsigned char
 }
 
 /* -- repeated replies --------------------------------------------------------------------------------------------------------- */
-
-static int opens(uint32_t opcode)
-{
-	return opcode == FUSE_OPEN || opcode == FUSE_OPENDIR;
-}
 
 static int releases(uint32_t opcode)
 {
