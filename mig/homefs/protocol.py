@@ -147,6 +147,7 @@ DELEGATED = 1 << 61  # in the unique number of a reply
 WANTS_ATTRIBUTES, HAS_ATTRIBUTES = 32, 1 << 59  # likewise; such a reply ends with a struct fuse_attr_out (mig/relay/attributes.c)
 WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to READDIR (mig/relay/early_readdir.c)
 WANTS_FILES, HAS_FILES = 2048, 1 << 55  # of a LOOKUP or OPEN, whose reply then ends with further ones (mig/relay/file_readahead.c)
+WANTS_LINKED = 8192  # those may be for files with several links, and have the PID 1 then
 WANTS_REOPEN = 4096  # of an OPEN, whose reply may then be LEASED without being CACHEABLE (mig/relay/reopen.c)
 SYNC = 4097
 """The opcode whose empty reply confirms all earlier requests of its connection."""

@@ -29,11 +29,6 @@ static struct slot {
 static uint64_t serials, files_dropped, directories_dropped; /* the last serial: of all slots, and of those that are no longer valid */
 static int losing; /* the outstanding requests that take a name from a file */
 
-static int takes_name(uint32_t opcode)
-{
-	return opcode == FUSE_UNLINK || opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
-}
-
 static void drop(uint64_t node)
 {
 	if (slots[node % SLOTS].node == node)
@@ -78,8 +73,8 @@ void attributes_forget(const struct fuse_in_header *in, uint64_t first, uint32_t
 int attributes_await(const struct fuse_in_header *in, uint32_t generation, uint32_t epoch, int is_alone, int is_wanted)
 {
 	int is_own = is_wanted || in->opcode == FUSE_OPEN || in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
-	losing += takes_name(in->opcode);
-	if (!in->uid || !is_alone || (!is_own && !takes_name(in->opcode)) || attributes_are_lasting(in->nodeid, generation))
+	losing += fuse_takes_name(in->opcode);
+	if (!in->uid || !is_alone || (!is_own && !fuse_takes_name(in->opcode)) || attributes_are_lasting(in->nodeid, generation))
 		return 0;
 	*(is_own ? &slots[in->nodeid % SLOTS] : &unnamed) = (struct slot){in->nodeid, in->unique, ++serials, generation, epoch, .sent_at = now_ms()};
 	return 1;
@@ -111,7 +106,7 @@ size_t attributes_take_lost(const struct cache *k, uint32_t opcode, uint64_t uni
 		uint64_t node, replaced;
 		struct fuse_attr_out out;
 	} m;
-	if (!takes_name(opcode))
+	if (!fuse_takes_name(opcode))
 		return n;
 	losing--;
 	if (n != sizeof m) {

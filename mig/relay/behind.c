@@ -25,6 +25,7 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { RETURN_LOCKS = 4098 };
 enum { WANTS_DELEGATION = 4, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024, WANTS_FILES = 2048 }; /* see fuse_add_flag */
+enum { WANTS_LINKED = 8192 };
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 
 enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10 };
@@ -283,7 +284,7 @@ static int read_ahead(struct conn *c, const struct fuse_in_header *in, unsigned 
 		file_readahead_deliver(c, a, in->unique);
 	} else if (!behind_is_changing()) {
 		file_readahead_ask(mount, in, epoch);
-		fuse_add_flag(message, WANTS_FILES);
+		fuse_add_flag(message, WANTS_FILES | WANTS_LINKED);
 	}
 	return a != NULL;
 }

@@ -26,7 +26,7 @@ struct answer {
 	struct answer *next;
 	struct origin origin;
 	int is_void;
-	struct fuse_in_header in; /* unique: the directory of an OPEN, or the file of a LOOKUP */
+	struct fuse_in_header in; /* unique: the directory of an OPEN, or the file of a LOOKUP; pid: whether the file has further links */
 	struct fuse_out_header out;
 	unsigned char data[];     /* the request's body, then the whole reply */
 };
@@ -50,8 +50,10 @@ void file_readahead_change(const struct fuse_in_header *in, uint64_t first)
 {
 	uint64_t second = in->opcode == FUSE_RENAME || in->opcode == FUSE_RENAME2 || in->opcode == FUSE_LINK ? first : in->nodeid;
 	changes++;
-	for (struct answer *a = answers; a; a = a->next)
+	for (struct answer *a = answers; a; a = a->next) {
 		a->is_void |= a->in.nodeid == in->nodeid || a->in.unique == in->nodeid || a->in.nodeid == second || a->in.unique == second;
+		a->is_void |= a->in.pid && fuse_takes_name(in->opcode); /* perhaps one of its other links */
+	}
 }
 
 /* Return the answer at the start of these bytes, or NULL if they are malformed. */

@@ -55,6 +55,11 @@ int fuse_only_reads(uint32_t opcode, uint32_t flags)
 	return 0;
 }
 
+int fuse_takes_name(uint32_t opcode)
+{
+	return opcode == FUSE_UNLINK || opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
+}
+
 int fuse_returns_entries(uint32_t opcode)
 {
 	switch (opcode) {

@@ -20,6 +20,9 @@ int fuse_is_quick(uint32_t opcode, uint32_t flags);
 /* Return whether a request changes no name, contents or attributes other than the atime. flags: as above. */
 int fuse_only_reads(uint32_t opcode, uint32_t flags);
 
+/* Return whether a request may take a name from a regular file, whose node it does not tell. */
+int fuse_takes_name(uint32_t opcode);
+
 /* Return whether the reply to a request begins with a struct fuse_entry_out, or is a list of them. */
 int fuse_returns_entries(uint32_t opcode);
 

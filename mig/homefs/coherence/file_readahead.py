@@ -62,7 +62,8 @@ class _Answer:
     def pack(self, directory: int) -> bytes:
         """Return both messages.  The request's unique number is the other node whose invalidation revokes the reply."""
         target, other = (directory, self.node.id) if self.opcode == p.LOOKUP else (self.node.id, directory)
-        asked = p.IN_HEADER.pack(p.IN_HEADER.size + len(self.request), self.opcode, other, target, 0, 0, 0, 0, 0)
+        is_linked = self.node.sent_ownership[3] > 1
+        asked = p.IN_HEADER.pack(p.IN_HEADER.size + len(self.request), self.opcode, other, target, 0, 0, is_linked, 0, 0)
         return b"".join((asked, self.request, p.OUT_HEADER.pack(p.OUT_HEADER.size + len(self.reply), 0, self.marks), self.reply))
 
 
@@ -80,7 +81,7 @@ class FileReadaheadLayer:
         self._is_allowed, self._is_coherent = is_allowed, is_coherent
         self._inner: Table = {}
         self._directories: dict[int, _Directory] = {}  # least recently used first
-        self._credits = OpenCredit(), OpenCredit()  # for other files and for code: Python only stats a module's source
+        self._credits = OpenCredit(), OpenCredit()
         self._looked_up: dict[int, bool] = {}  # the latest files whose entries came without an open, and whether in a scan
         self._lock = threading.Lock()
 
@@ -115,7 +116,7 @@ class FileReadaheadLayer:
 
     def _read_ahead(self, op: int, r: Request, node: Node, answers: list[_Answer]) -> None:
         """Add to ``answers`` what is expected after the request ``r`` for ``node``."""
-        directory, credit = self._o.nodes.directory(node.parent), self._credits[node.is_code]
+        directory, credit = self._o.nodes.directory(node.parent), self._credit(node)
         with self._lock:
             if op == p.OPEN:
                 credit.request = bytes(r.body[: p.OPEN_IN.size])
@@ -139,6 +140,10 @@ class FileReadaheadLayer:
             with self._lock:
                 assert scan is not None
                 scan.advance(name, (answer.opcode for answer in answers[before:]))
+
+    def _credit(self, node: Node) -> OpenCredit:
+        """Return the credit for code, or that for other files.  Python usually only stats a module's source."""
+        return self._credits[node.is_code and not node.name.endswith(b".py")]
 
     def _note_lookup(self, node: Node, *, in_scan: bool) -> None:
         with self._lock:
@@ -178,7 +183,7 @@ class FileReadaheadLayer:
         except FileNotFoundError:
             return None
         known, named = nodes.by_id.get(nodes.number((st.st_dev, st.st_ino)) or 0), nodes.dentry(directory.id, name)
-        if not stat.S_ISREG(st.st_mode) or st.st_nlink != 1 or st.st_dev != directory.key[0]:
+        if not stat.S_ISREG(st.st_mode) or not _links_allow(r, st) or st.st_dev != directory.key[0]:
             return None
         if known is not (None if named is None or named.parked else named) or (known is not None and not _is_as_sent(known, st)):
             return None
@@ -198,11 +203,11 @@ class FileReadaheadLayer:
 
     def _open(self, r: Request, node: Node, answers: list[_Answer]) -> bool:
         """Add the OPEN of ``node`` to ``answers``, if the guest is likely to make it and any change of its result will be reported."""
-        credit = self._credits[node.is_code]
+        credit = self._credit(node)
         if credit.amount < 1 or not _is_plain(node) or is_pid_file(node.name) or not self._changes.files.is_watched(node.key):
             return False
         st = os.stat(self._o.nodes.get(node.id).fd)
-        if st.st_nlink != 1 or not node.attrs_until or not _is_as_sent(node, st) or not settled(now := version(st)):
+        if not _links_allow(r, st) or not node.attrs_until or not _is_as_sent(node, st) or not settled(now := version(st)):
             return False
         may_have_old_pages = node.read and node.version != now
         if node.has_shrunk or node.host_size != st.st_size or (may_have_old_pages and node.has_timestamps):
@@ -248,6 +253,11 @@ def _like(r: Request, node: Node, body: bytes) -> Request:
 def _is_plain(node: Node) -> bool:
     """Return whether ``node`` is a regular file of home's whose changes are all reported."""
     return node.regular and node.has_stable_name and not node.virtual and not node.lent
+
+
+def _links_allow(r: Request, st: os.stat_result) -> bool:
+    """Return whether the relay notices when the guest removes any name of the file."""
+    return st.st_nlink == 1 or (st.st_nlink > 1 and bool(r.cache & p.WANTS_LINKED))
 
 
 def _is_as_sent(node: Node, st: os.stat_result) -> bool:

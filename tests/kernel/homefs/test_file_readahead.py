@@ -41,11 +41,16 @@ OWN_CHANGES = {
 class Guest(RelayedGuest):
     """A guest that scans new directories."""
 
+    has_links = False
+    """Whether each file gets a second link, as in a conda environment."""
+
     def make(self, files: dict[str, str], parent: str = ".") -> str:
         """Create a directory with these files and their contents, and return its path."""
         d = f"{parent}/d{next(_UNUSED)}"
         for name, text in files.items():
             put(self.here / d / name, text)
+            if self.has_links:
+                os.link(self.here / d / name, self.here / f"{d}-{name}")
         time.sleep(0.05)  # a file that has just changed is not opened ahead
         return d
 
@@ -124,6 +129,21 @@ def test_each_change_of_the_guest_is_seen(guest: Guest) -> None:
 
         def check(d: str, change: str = change, expected: str = expected) -> None:
             assert guest.ask(f"[{change.replace('D', d, 2)}, read('{d}/it.h')][1]") == expected, change
+
+        guest.with_one_ahead(check)
+
+
+def test_a_change_through_another_link_is_seen(guest: Guest) -> None:
+    guest.has_links = True
+    until(lambda: waits_of(guest, ORDERS["names"]) < 100)
+    look = "read('{0}/it.h'), (st := os.stat('{0}/it.h')).st_nlink, st.st_ctime_ns"
+    for change in ("os.unlink({0!r})", "os.rename({0!r}, {0!r} + '2')", "os.truncate({0!r}, 1)", "at home"):
+
+        def check(d: str, change: str = change) -> None:
+            if change == "at home":
+                change = repr((guest.here / f"{d}-it.h").write_text("new"))
+            seen, it = guest.ask(f"[{change.format(f'{d}-it.h')}, {look.format(d)}][1:]"), guest.here / d / "it.h"
+            assert seen == [it.read_text(), it.stat().st_nlink, it.stat().st_ctime_ns], change
 
         guest.with_one_ahead(check)
 
