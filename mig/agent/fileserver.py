@@ -224,8 +224,8 @@ def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, cont
 def _linger(server: HomeServer, control: socket.socket) -> bool:
     """Park the remaining nodes in stages until the agent's next order (:mod:`mig.homefs.parking`). Return False if that fails."""
     for seconds, keep_installed in ((parking.LINGER_S, True), (server.validity.installed_s, False)):
-        if readable(control, seconds=seconds):
-            break
+        if ready := readable(control.fileno(), server.changes.uninstalled, seconds=seconds):
+            return control.fileno() in ready or server.park_rest()  # a removed file's space is freed with our descriptor
         if not server.park_rest(keep_installed=keep_installed):
             return False
     return True

@@ -185,6 +185,8 @@ class Mount:
         self._prefetch.stop()
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)
         self.operations.keeper_answers = False
+        with contextlib.suppress(BlockingIOError):  # the files that were removed so far do not linger
+            os.eventfd_read(self._changes.uninstalled)
         if not self.park_nodes(but=self.nodes.lingering()):
             return False
         self._end()
@@ -353,6 +355,8 @@ class Mount:
                 self.nodes.negatives.note_added(node, name)
                 missing.append(invalidate.stale_file(node.id, attributes_only=True))  # without any message, nothing would be sent
         stale = self.nodes.stale(directory, name, renamed=renamed)
+        if renamed and self.nodes.uninstall(directory, name):
+            os.eventfd_write(self._changes.uninstalled, 1)
         if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
             self.renames.add(until=until)
         return missing + stale

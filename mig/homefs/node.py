@@ -97,6 +97,7 @@ class Node:
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
     is_below_top: bool = False  # of /usr or /opt: mig.homefs.coherence.installed
+    is_environment: bool = False  # likewise: a package manager's directory, or one below it
     is_installed: bool = False  # likewise: its entry and attributes get the longest timeout
     installed_until: float = 0.0  # monotonic: the end of that timeout, for itself or for an entry in it
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent

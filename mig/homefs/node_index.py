@@ -7,7 +7,7 @@ import os
 import stat
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
@@ -105,16 +105,19 @@ class NodeIndex:
             self._open -= 1
             os.close(node.fd)
 
-    def lingering(self, is_wanted: Callable[[Node], bool] = lambda _: True) -> set[int]:
+    def lingering(self, *, only_installed: bool = False) -> set[int]:
         """Return the nodes that need not be parked yet (:mod:`mig.homefs.parking`), which include the directories above each."""
         mounts, below = permanent_mounts(), dict[int, list[Node]]()
         with self._lock:
             for node in self._by_key.values():
                 below.setdefault(node.parent, []).append(node)
-            found = [ROOT_ID]
+            found, kept = [ROOT_ID], {ROOT_ID}
             for number in found:
-                found += [node.id for node in below.get(number, ()) if node.id != ROOT_ID and is_wanted(node) and may_linger(node, mounts)]
-        return set(found)
+                found += [node.id for node in below.get(number, ()) if node.id != ROOT_ID and may_linger(node, mounts)]
+            for node in (self.by_id[number] for number in reversed(found[1:])):
+                if node.is_installed or node.id in kept or not only_installed:
+                    kept.update((node.id, node.parent))
+        return kept
 
     def claim_numbers(self) -> None:
         """Claim the inode numbers of the nodes that are not parked for the next guest, which will use them without a lookup."""

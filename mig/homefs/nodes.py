@@ -160,8 +160,7 @@ class NodeTable(CachedMetadata):
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)
             node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
-            node.is_below_top = installed.is_below_top(node, self.by_id.get(parent))
-            node.is_installed = installed.is_installed(node, st)
+            installed.classify(node, self.by_id.get(parent), st)
             keep = self._grant_attributes(node, st, self._mode_of(node), until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets

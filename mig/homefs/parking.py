@@ -5,7 +5,8 @@ therefore pass to another file. The host has expired all entries, and reaches a 
 certainly the same file.
 
 For :data:`LINGER_S`, directories and the system's files are not parked yet, and stay cached and watched as if the guest still ran. They
-are on mounts that cannot be unmounted anyway. Installed software lingers for its whole timeout (:mod:`mig.homefs.coherence.installed`).
+are on mounts that cannot be unmounted anyway. Installed software lingers for its whole timeout (:mod:`mig.homefs.coherence.installed`),
+or until one of its files is removed.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def may_linger(node: Node, mounts: set[int]) -> bool:
     """Return whether home would notice nothing of this node's descriptor. That of a user's file could hold its space after a deletion."""
     if node.fd < 0 or node.handles or node.lent or node.virtual or node.number != node.key[1] or not node.has_stable_name:
         return False
-    if node.regular and node.passable[1]:
+    if node.regular and node.passable[1] and not node.is_installed:
         return False
     node.mount = node.mount or mount_api.place(f"/proc/self/fd/{node.fd}")[0]
     return node.mount in mounts

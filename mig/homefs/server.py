@@ -25,7 +25,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import EXECUTES, AskCaller, check_stale_mapping, default_answer
 from mig.homefs.channel import Channel
-from mig.homefs.coherence import barrier, installed, invalidate
+from mig.homefs.coherence import barrier, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -379,7 +379,7 @@ class HomeServer:
         watched: set[Key] = set()
         self.number_owners.clear()
         for mount in self.mounts():
-            kept = mount.nodes.lingering(installed.is_on_path) if keep_installed else set()
+            kept = mount.nodes.lingering(only_installed=True) if keep_installed else set()
             if not mount.park_nodes(but=kept):
                 return False
             if kept:

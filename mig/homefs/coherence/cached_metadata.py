@@ -72,6 +72,14 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             return {node.id for node in self._by_key.values() if node.installed_until > now}
 
+    def uninstall(self, directory: tuple[int, int], name: bytes) -> bool:
+        """Stop treating the file that had ``name`` as installed software, and return whether it was."""
+        node = self.dentry(self.number(directory) or 0, name)
+        if node is None or not node.is_installed or not node.regular or node.parked:
+            return False
+        node.is_installed = False
+        return True
+
     def stays_cached(self, directory: int, name: bytes) -> bool:
         """Return whether the host has the entry and attributes of ``name`` for so long that a listing need not renew them."""
         node = self.by_id.get(self._entries.node((directory, name)))
@@ -171,7 +179,7 @@ class CachedMetadata(NodeIndex):
         """Record what the host's kernel does to the attributes of a regular file whose ``name`` it moves or removes, and return that."""
         if (node := self.dentry(*name)) is None or not node.regular:
             return None
-        mode, uid, gid, links = node.sent_ownership
+        (mode, uid, gid, links), node.is_installed = node.sent_ownership, False
         node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()
         return node
 

@@ -75,6 +75,7 @@ class SharingTracker:
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
+        self._probing = threading.Lock()  # no other lock is taken under it
         self._pid, self._copies = os.getpid(), copies
         self._scanner = OpenerScanner(guest)
         self._events: openers.Openers | None = None
@@ -126,7 +127,8 @@ class SharingTracker:
             use.mappers.discard(fd)
             if use.users == 1 and use.undisturbed:
                 self._changes.files.report_opens(use.key, f"/proc/self/fd/{fd}", on=True)
-                duplicated = duplicated or self._changes.files.keep_probe(use.key, fd)
+                has_no_writer = partial(self._probe, use.key) if use.watched else openers.has_no_writer
+                duplicated = duplicated or self._changes.files.keep_probe(use.key, fd, has_no_writer)
             if use.lease == fd:
                 use.lease = -1
                 if use.users > 1:
@@ -232,7 +234,7 @@ class SharingTracker:
     # -- our own descriptors ---------------------------------------------------------------------------------------------------------
 
     def _begin(self, key: Key, *, writes: bool) -> FileState:
-        with self._lock:
+        with self._lock, self._probing:
             use = self._uses.get(key)
             if use is None:
                 use = self._uses[key] = FileState(key)
@@ -240,6 +242,18 @@ class SharingTracker:
             use.writers += writes
             use.written |= writes
             return use
+
+    def _probe(self, key: Key, fd: int) -> bool:
+        """Like ``openers.has_no_writer``, but a writer's open waits for its permission event instead of meeting the lease."""
+        assert self._events is not None
+        with self._probing:
+            if (use := self._uses.get(key)) is not None:
+                return use.undisturbed
+            self._events.watch(path := f"/proc/self/fd/{fd}", openers.FAN_OPEN_PERM)
+            try:
+                return openers.has_no_writer(fd)
+            finally:
+                self._events.forget(path)
 
     def _about_to_write(self, use: FileState, path: str) -> None:
         """Switch from the lease, which an open for writing breaks, to fanotify events, and check for earlier writers."""
@@ -404,7 +418,7 @@ class SharingTracker:
             done(instead=partial(events.dismiss, e))
             return
         s = os.fstat(e.fd)
-        with self._lock:  # a new mark causes events before it is recorded
+        with self._lock, self._probing:  # a new mark causes events before it is recorded
             use = self._uses.get((s.st_dev, s.st_ino))
         if use is None or not use.watched:
             done(instead=partial(events.dismiss, e))

@@ -57,6 +57,8 @@ class DirectoryWatcher:
         self._watcher: inotify.Watcher | None = None
         self.dirty = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """An eventfd that is readable from before events are read until :meth:`mark_clean`."""
+        self.uninstalled = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        """An eventfd to which a mount adds when a file of installed software has lost its name."""
         self._is_dirty = False
         self._postponed: list[inotify.Event] = []  # read, but not processed
         self.checked_at = 0.0
@@ -239,4 +241,5 @@ class DirectoryWatcher:
                 self._mounted.unregister(self._mount_table)
                 os.close(self._mount_table)
                 os.close(self.dirty)
+                os.close(self.uninstalled)
                 self._mount_table = -1

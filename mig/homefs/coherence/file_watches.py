@@ -4,8 +4,8 @@ A directory's watch reports only changes through its own names.  A file's watch 
 link, and the last close of a writer, which ends its mappings.  The end of a watch is an event too, and invalidates what it has covered.
 
 Cached opens must also be revoked when a program at home opens the file, because a store into a mapping causes no event.  While the guest
-has the file open, its lease reports writers instead, so that readers at home revoke nothing.  Many jobs read the system's headers
-and modules at once, so those keep a *probe*: a descriptor on which a momentary lease shows that the opener only reads.
+has the file open, its lease reports writers instead, so that readers at home revoke nothing.  Many jobs read root's files and
+installed software at once, so those keep a *probe*: a descriptor on which a momentary lease shows that the opener only reads.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from mig.homefs.guest import Key
-from mig.kernel import inotify, openers, syscalls
+from mig.kernel import inotify, syscalls
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ MAX_PLAIN = 4096
 """Maximum number of watches that cover only attributes.  Beyond it the least recently used end, because all of root's share one limit."""
 MAX_OPENS = 16384
 """Maximum number of watches that cover opens too."""
-MAX_PROBES, MAX_READERS = 512, 256
+MAX_PROBES, MAX_READERS = 4096, 256
 """Maximum number of probes, and of the opens at home that one of them checks for a guest.  A revocation costs about as much."""
 UNUSED_S = 10.0
 """Seconds after which a watch that covers only attributes ends, unless they were sent again."""
@@ -41,6 +41,14 @@ class _Watch:
     number: int
     mask: int
     used: float  # monotonic
+    wants_probe: bool = False
+
+
+@dataclass(slots=True)
+class _Probe:
+    fd: int
+    has_no_writer: Callable[[int], bool]
+    readers: int = 0  # the opens that it has checked
 
 
 class FileWatches:
@@ -51,7 +59,7 @@ class FileWatches:
         self._files: dict[int, Key] = {}  # until the end of the watch has been read
         self._plain: dict[Key, _Watch] = {}  # least recently used first
         self._opens: dict[Key, _Watch] = {}
-        self._probes: dict[Key, tuple[int, int]] = {}  # the descriptor, and the opens that it has checked
+        self._probes: dict[Key, _Probe] = {}
         self._max_probes = min(MAX_PROBES, os.sysconf("SC_OPEN_MAX") // 8)
         self._timer: threading.Timer | None = None
         self._lock = threading.Lock()
@@ -82,27 +90,29 @@ class FileWatches:
         if (watch := self._plain.get(file)) is not None:
             watch.used = until
 
-    def watch_opens(self, file: Key, fd: int) -> bool:
+    def watch_opens(self, file: Key, fd: int, *, wants_probe: bool) -> bool:
         """Report the opens of a file that the guest has open under a lease, from its last close on.  Returns False if that fails."""
         with self._lock:
             if file not in self._opens and len(self._opens) < MAX_OPENS and (watch := self._add(file, f"/proc/self/fd/{fd}", _ANY_CHANGE)):
-                self._opens[file] = watch
+                self._opens[file], watch.wants_probe = watch, wants_probe
                 self._plain.pop(file, None)
             return file in self._opens
 
-    def keep_probe(self, file: Key, fd: int) -> bool:
+    def keep_probe(self, file: Key, fd: int, has_no_writer: Callable[[int], bool]) -> bool:
         """Keep a duplicate of the read-only ``fd``, which is being closed, if its file needs a probe.  The caller must drop its lease."""
-        if file not in self._opens or file in self._probes or len(self._probes) >= self._max_probes or os.fstat(fd).st_uid:
+        watch = self._opens.get(file)
+        if watch is None or not watch.wants_probe or file in self._probes or len(self._probes) >= self._max_probes:
             return False
         with self._lock, contextlib.suppress(OSError):  # no descriptor is left
             if file in self._opens and file not in self._probes:
-                self._probes[file] = os.dup(fd), 0
+                self._probes[file] = _Probe(os.dup(fd), has_no_writer)
         return True
 
     def renew_probes(self) -> None:
         """Let each probe check :data:`MAX_READERS` further opens, for a new guest."""
         with self._lock:
-            self._probes = {file: (fd, 0) for file, (fd, _) in self._probes.items()}
+            for probe in self._probes.values():
+                probe.readers = 0
 
     def close_probes(self, but: Collection[Key] = ()) -> None:
         """Close the probes of all files ``but`` these, because they keep their file systems busy."""
@@ -112,14 +122,13 @@ class FileWatches:
 
     def _close_probe(self, file: Key) -> None:
         if file in self._probes:
-            os.close(self._probes.pop(file)[0])
+            os.close(self._probes.pop(file).fd)
 
     def _has_only_readers(self, file: Key) -> bool:
         """Return whether nobody has ``file`` open for writing.  A writer that has closed it again has caused another event."""
-        fd, readers = self._probes.get(file, (-1, MAX_READERS))
         with contextlib.suppress(OSError):
-            if readers < MAX_READERS and openers.has_no_writer(fd):
-                self._probes[file] = fd, readers + 1
+            if (probe := self._probes.get(file)) is not None and probe.readers < MAX_READERS and probe.has_no_writer(probe.fd):
+                probe.readers += 1
                 return True
         return False
 
@@ -128,7 +137,7 @@ class FileWatches:
         if file in self._opens:
             with self._lock:
                 if file in self._opens and (watch := self._add(file, path, _ANY_CHANGE | inotify.IN_OPEN * on)):
-                    self._opens[file] = watch
+                    self._opens[file], watch.wants_probe = watch, self._opens[file].wants_probe
                 else:
                     self._end(file)
 

@@ -379,7 +379,8 @@ class HostCacheLayer:
             if len(self._opens) > 2 * len(self._o.nodes.by_id):
                 self._opens = {n: cached for n, cached in self._opens.items() if n in self._o.nodes.by_id}
         self._o.nodes.mark_cached(number)  # so that a broken lease revokes it
-        is_watched = openers.filesystem(node.fd) in openers.OWN and self._changes.files.watch_opens(node.key, node.fd)
+        is_local, wants_probe = openers.filesystem(node.fd) in openers.OWN, node.is_installed or not node.sent_ownership[1]
+        is_watched = is_local and self._changes.files.watch_opens(node.key, node.fd, wants_probe=wants_probe)
         return is_watched and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
 
     def _pin(self, handle: int) -> None:
