@@ -7,6 +7,7 @@ and inode numbers may change when home reboots.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import threading
@@ -129,7 +130,12 @@ class AccessLogLayer:
         """Record the directories and open files that the guest accessed before logging started."""
         for node in list(self._nodes.by_id.values()):
             if node.handles or not node.regular:
-                self.note(node.id)
+                try:
+                    self.note(node.id)
+                except OSError as e:
+                    if e.errno != errno.ESTALE:  # it was removed while it had no descriptor
+                        raise
+        self._nodes.end_request()
 
 
 _COPYING = ".copying"

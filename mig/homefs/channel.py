@@ -98,6 +98,7 @@ class Channel:
                 pos += length
             for message in later:
                 self._dispatch(message, request, credentials)
+            self._home.operations.nodes.end_request()
             self._send_batch()
             if self._has_postponed:
                 self._has_postponed = False
@@ -120,6 +121,7 @@ class Channel:
             self._send_batch()
         if r.cache & p.IS_ANSWERED:
             self._execute_answered(op, r, gid, credentials)
+            self._home.operations.nodes.end_request()
             return
         try:
             do = self._home.operations.table.get(op)
@@ -140,6 +142,8 @@ class Channel:
                 if beyond is None:
                     raise
                 reply = beyond
+            finally:
+                self._home.operations.nodes.end_request()
         except StaleEntryError:
             self._home.restart_lookup(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED, node=r.node)
         except ErrorWithBody as e:
@@ -229,10 +233,14 @@ class Channel:
 
     def _answer_late(self, op: int, unique: int, began: float, reply: bytes | Callable[[], bytes]) -> None:
         """Send the deferred reply to a request whose execution ``began`` at that monotonic time; callable from any thread."""
+        is_built_late = callable(reply)
         try:
             reply = reply if isinstance(reply, bytes) else reply()
         except OSError as e:
             return self._fail_late(unique, e.errno or errno.EIO)
+        finally:
+            if is_built_late:  # else this may be a thread in the middle of another request
+                self._home.operations.nodes.end_request()
         is_overtaken = partial(self._home.invalidator.may_have_invalidated, since=began)
         reply = late_replies.shorten(op, reply, time.monotonic() - began, is_overtaken)
         try:

@@ -89,10 +89,10 @@ class HandleTable:
         self._next = 1
         self._lock = threading.Lock()
 
-    def add(self, opened: OpenFile | OpenDirectory) -> int:
-        """Return a new handle for ``opened``, which :meth:`release` closes."""
+    def add(self, opened: OpenFile | OpenDirectory, marks: int = 0) -> int:
+        """Return a new handle with the bits ``marks`` for ``opened``, which :meth:`release` closes."""
         with self._lock:
-            number = self._next
+            number = self._next | marks
             self._next += 1
         if isinstance(opened, OpenFile):
             self.files[number] = opened

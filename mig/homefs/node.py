@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from mig.homefs import protocol as p
+from mig.kernel.syscalls import FileIds
 
 S = 10**9
 M = (1 << 64) - 1
@@ -91,6 +92,9 @@ class Node:
     negative_until: float = 0.0  # monotonic: the end of a directory's lease, see mig.homefs.coherence.negative_entries
     leased: Version | None = None  # when that lease began
     used: int = 0
+    identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
+    is_on_nfs: bool = False
+    finder: FileIds | None = None  # if its descriptor is transient (mig.homefs.nfs): the credentials that open it again
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking
     mount: int = 0  # the ID of its descriptor's mount, once parking has asked

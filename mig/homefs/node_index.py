@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -9,9 +10,11 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Collection
 
+from mig.homefs import nfs, threads
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
 from mig.homefs.parking import ParkedNodes, may_linger, permanent_mounts
+from mig.kernel import handles, openers, syscalls
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -33,6 +36,7 @@ class NodeIndex:
         st = os.fstat(root_fd)
         key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers(owners)
         root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
+        root.is_on_nfs = openers.filesystem(root_fd) == openers.NFS
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}
         self._parked = ParkedNodes()
@@ -41,6 +45,7 @@ class NodeIndex:
         self._next = ROOT_ID + 1
         self._tick = 0
         self._in_use: defaultdict[int, deque[int]] = defaultdict(lambda: deque(maxlen=_IN_USE))  # node ids, by thread
+        self._holds, self._contended = nfs.Holds(), deque[tuple[int, bytes]](maxlen=64)
         self._lock = threading.RLock()
 
     def get(self, node_id: int) -> Node:
@@ -51,10 +56,45 @@ class NodeIndex:
         self._in_use[threading.get_ident()].append(node_id)
         self._tick += 1
         node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
-        if node.fd < 0:
+        if node.fd < 0 or node.finder is not None:
             with self._lock:
                 self._reopen(node)
+                if node.finder is not None:
+                    self._holds.add(node)
         return node
+
+    def end_request(self) -> None:
+        """Close the transient descriptors (:mod:`mig.homefs.nfs`) that only the calling thread has been using."""
+        if self._holds.by_thread:
+            with self._lock:
+                for node in self._holds.take():
+                    self._unhold(node)
+
+    def _unhold(self, node: Node) -> None:
+        with self._lock:
+            if self._holds.release(node) and node.fd >= 0 and not node.handles and node.id in self.by_id:
+                self._close(node)
+
+    def _make_transient(self, node: Node) -> None:
+        """Close the descriptor of a node that the calling thread has looked up at the end of its request.  Needs the lock."""
+        node.finder = syscalls.file_ids()
+        self._holds.add(node)
+        if (node.parent, node.name) in self._contended:
+            self._contended.remove((node.parent, node.name))
+            self._holds.acquire(node)
+            threads.start("contended", self._unhold, node, after_s=nfs.CONTENDED_S)
+
+    def _find(self, fd: int, st: os.stat_result) -> Node | None:
+        """Return the node of the file ``fd``, if any.  That of a deleted file with its inode number is parked for good.  Needs the lock."""
+        node = self._by_key.get((st.st_dev, st.st_ino))
+        if node is None or (node.fd >= 0 and not node.is_on_nfs) or _is_file_of(node, fd, st):
+            return node
+        if node.fd >= 0 and not nfs.is_deleted(node.fd):  # with subtree_check, each link has its own handle
+            return node
+        del self._by_key[node.key]
+        self.numbers.free(node.number)
+        node.parked = True
+        return None
 
     def own(self, node_id: int) -> Node:
         """Return the node like :meth:`get`, but raise ``OSError`` (``EACCES``) if it is only lent (:meth:`lend`)."""
@@ -89,6 +129,9 @@ class NodeIndex:
             node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
             node.regular, node.socket, node.host_size = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode), st.st_size
             self._next += 1
+        above = self.by_id.get(parent)
+        node.is_on_nfs = above.is_on_nfs if above is not None and above.key[0] == key[0] else openers.filesystem(fd) == openers.NFS
+        node.identity = _identity(node, fd) if node.is_on_nfs else b""
         self.by_id[node.id] = self._by_key[key] = node
         self._count_open(node)
         return node
@@ -98,9 +141,9 @@ class NodeIndex:
         del self.by_id[node.id]
         if node.parked:
             self._parked.forget(node)
-            return
-        del self._by_key[node.key]
-        self.numbers.free(node.number)
+        else:
+            del self._by_key[node.key]
+            self.numbers.free(node.number)
         if node.fd >= 0:
             self._open -= 1
             os.close(node.fd)
@@ -198,9 +241,13 @@ class NodeIndex:
         in_use = {number for thread in others for number in list(self._in_use.get(thread, ()))}
         for used, _, node in idle[: len(idle) * 3 // 4]:
             if node.id not in in_use and node.used == used:  # get() takes no lock, and each close lets other threads run
-                fd, node.fd = node.fd, -1
-                os.close(fd)
-                self._open -= 1
+                self._close(node)
+
+    def _close(self, node: Node) -> None:
+        fd, node.fd = node.fd, -1
+        node.identity = node.identity or _identity(node, fd)
+        os.close(fd)
+        self._open -= 1
 
     def _reopen(self, node: Node) -> None:
         """Open the node by name, after those of its directories that are closed too."""
@@ -211,13 +258,36 @@ class NodeIndex:
             closed[node.id] = node
             node = self.by_id[node.parent]
         for node in reversed(closed.values()):
-            try:
-                fd = os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.by_id[node.parent].fd)
-            except FileNotFoundError as e:
-                raise OSError(errno.ESTALE, "the file is no longer where it was") from e
-            st = os.stat(fd)
-            if (st.st_dev, st.st_ino) != node.key:
-                os.close(fd)
-                raise OSError(errno.ESTALE, "another file has taken the name")
+            with contextlib.nullcontext() if node.finder is None else syscalls.with_file_ids(node.finder):  # NFS may squash root
+                fd = _open_again(node, self.by_id[node.parent].fd)
+            if fd < 0:
+                self._contended.append((node.parent, node.name))
+                raise OSError(errno.ESTALE, "the file is no longer where it was")
             node.fd, node.mount = fd, 0
             self._count_open(node)
+
+
+def _open_again(node: Node, directory: int) -> int:
+    """Return a new descriptor for ``node``, or -1 if its name no longer leads to it."""
+    with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as unless_found:
+        unless_found.callback(os.close, fd := os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory))
+        if _is_file_of(node, fd, os.stat(fd)):
+            unless_found.pop_all()
+            return fd
+    return -1
+
+
+def _is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
+    is_alike = (st.st_dev, st.st_ino) == node.key and stat.S_IFMT(st.st_mode) == stat.S_IFMT(node.passable[0])
+    return is_alike and _identity(node, fd) == node.identity
+
+
+def _identity(node: Node, fd: int) -> bytes:
+    """Return the file handle of ``fd``, which has its inode's generation.  Without a stable one, a symbolic link's target must do."""
+    with contextlib.suppress(OSError):
+        if node.is_on_nfs or openers.filesystem(fd) in openers.OWN:
+            return handles.of(fd)
+    with contextlib.suppress(OSError):
+        if stat.S_ISLNK(node.passable[0]):
+            return os.readlink(b"", dir_fd=fd)
+    return b""

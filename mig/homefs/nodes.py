@@ -140,7 +140,7 @@ class NodeTable(CachedMetadata):
             st = os.stat(fd)
         self._watch_links(fd, st)
         with self._lock:
-            node = self._by_key.get(key)
+            node = self._find(fd, st)
             if node is None:
                 node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:
@@ -156,6 +156,8 @@ class NodeTable(CachedMetadata):
                     os.close(fd)
             if pinned:
                 node.handles |= NAMELESS
+            if node.is_on_nfs and (node.regular or stat.S_ISLNK(st.st_mode)):
+                self._make_transient(node)
             node.used, node.lacks_atime = self._tick, False
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)

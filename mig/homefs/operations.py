@@ -284,7 +284,7 @@ class Operations(NameOperations):
         opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
         if self.databases.is_leaving_home(r.uid):
             self._check_number(node, fd, flags)
-        handle = self.handles.add(opened)
+        handle = self.handles.add(opened, p.ORDERED_HANDLE * node.is_on_nfs)
         if size > node.host_size:
             self.nodes.growth.opened(node, opened, size)
         return p.OPEN_OUT.pack(handle, reply | p.FOPEN_NOFLUSH * no_flush, 0)
@@ -382,6 +382,8 @@ class Operations(NameOperations):
         fh, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
         self.locks.flush(r.node, fh, owner)
         if (f := self.handles.files.get(fh)) is not None and f.flags & os.O_ACCMODE:
+            if self._sharing.cache_mode(f.key) is CacheMode.UNKNOWN:
+                self._mapped.unwritten.flush(f.key, f.fd)
             self._mapped.unwritten.report(f.key)
         return b""
 
@@ -395,6 +397,8 @@ class Operations(NameOperations):
         if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
             node.version = settled(node.opened or version(os.stat(node.fd)))
         if self.handles.release(number) is not None and node is not None:
+            if node.finder is not None:
+                self.nodes.get(node_id)  # so that the end of this request closes it
             node.handles -= 1
 
     # -- directories -----------------------------------------------------------------------------------------------------------------

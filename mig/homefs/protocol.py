@@ -129,6 +129,7 @@ CACHEABLE, DROP_ALL = 1 << 63, 1 << 62  # in the unique number of a reply
 IS_PREFETCH, WOULD_PREFETCH = 64, 128  # mig/relay/prefetch.c; the PID of such a LOOKUP is the node that it expects, or 0
 PREFETCHABLE, PREFETCH_NUMBER = 1 << 57, 1 << 58  # in the unique number of a reply, and of a prefetch
 LOCAL_HANDLE = 1 << 63
+ORDERED_HANDLE = 1 << 62  # without LOCAL_HANDLE: nothing may overtake its RELEASE (mig/relay/release_order.c)
 """The mark of a file handle that the relay has made up.  It is followed by 31 bits of node ID and 32 of a counter."""
 PIN = 4096
 """The opcode that makes home open the file behind a local handle, which is its body.  It has no reply."""

@@ -37,13 +37,14 @@ _FIEMAP = Struct("=QQIII4x")  # start, length, flags, mapped_extents, extent_cou
 _SIGINFO_SIZE = 128
 _SSI_SIGNO, _SSI_FD = 0, 20
 
+NFS = 0x6969
 OWN = {
     0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "btrfs", 0xF2F52010: "F2FS", 0x2FC12FC1: "ZFS", 0x01021994: "tmpfs", 0x858458F6: "ramfs",
     0x794C7630: "overlay",
 }  # fmt: skip
 """The local file systems, by :func:`filesystem` magic: only this kernel changes them, so it reports every change of a name."""
 REMOTE = {
-    0x6969: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
+    NFS: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
     0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
 }  # fmt: skip
 """Network and cluster file systems, whose changes by other machines this kernel does not report (statfs(2), f_type)."""

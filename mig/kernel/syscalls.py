@@ -27,6 +27,8 @@ RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0
 UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38
 F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
+FileIds = tuple[int, int, tuple[int, ...]]
+"""A thread's file system UID and GID, and its supplementary groups."""
 
 
 class timespec(ctypes.Structure):
@@ -90,6 +92,29 @@ def setgroups(gids: ctypes.Array[c_uint]) -> None:
     """Set the supplementary groups of the calling thread only, unlike glibc's and Python's setgroups."""
     if _held.syscall(NR_setgroups, len(gids), ctypes.addressof(gids)) < 0:
         _fail()
+
+
+def file_ids() -> FileIds:
+    """Return the calling thread's credentials for file access."""
+    return setfsuid(-1), setfsgid(-1), tuple(os.getgroups())
+
+
+@contextlib.contextmanager
+def with_file_ids(ids: FileIds) -> Iterator[None]:
+    """Give the calling thread a result of :func:`file_ids` for the duration of the block."""
+
+    def become(uid: int, gid: int, groups: tuple[int, ...]) -> None:
+        setgroups((c_uint * len(groups))(*groups))
+        setfsgid(gid)
+        setfsuid(uid)
+
+    if (was := file_ids()) != ids:
+        become(*ids)
+    try:
+        yield
+    finally:
+        if was != ids:
+            become(*was)
 
 
 def getgrouplist(user: str, gid: int) -> list[int]:

@@ -4,6 +4,8 @@
  * next would find the lock still taken. So output waits here, and requests in output_order.c, until such RELEASEs are answered. The
  * kernel's unique numbers tell which are earlier.
  *
+ * An open file on NFS counts as a lock, because its name cannot be removed until it is closed (mig/homefs/nfs.py).
+ *
  * The answer may depend on the keeper's messages (mig/homefs/locks/killed_cell.py) and on the acknowledgements of invalidations. Those two
  * connections are exempt, and the keeper itself waits before a message that passes on news of the guest.
  */
@@ -14,6 +16,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
+
+#define ORDERED_HANDLE (1ULL << 62) /* also in mig/homefs/protocol.py */
 
 enum { BUCKETS = 1024 };
 enum { MAX_UNREAD = 2 * 1024 }; /* unique numbers, two for each request: this bounds the wait for a device that is never empty */
@@ -203,6 +207,8 @@ void release_order_request(const unsigned char *message, size_t n)
 	memcpy(&m, message, n < sizeof m ? n : sizeof m);
 	if (m.in.unique > newest)
 		newest = m.in.unique;
+	if ((m.in.opcode == FUSE_FLUSH || m.in.opcode == FUSE_RELEASE) && (m.flush.fh & (LOCAL_HANDLE | ORDERED_HANDLE)) == ORDERED_HANDLE)
+		note_lock(m.in.nodeid, &(struct fuse_lk_in){.fh = m.flush.fh, .lk.type = F_RDLCK});
 	if (m.in.opcode == FUSE_SETLK || m.in.opcode == FUSE_SETLKW)
 		note_lock(m.in.nodeid, &m.lock);
 	else if (m.in.opcode == FUSE_FLUSH)

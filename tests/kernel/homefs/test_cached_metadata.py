@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from mig.homefs.node import CacheTimeouts
 from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
 from tests.support.waiting import PATIENCE, until
@@ -284,3 +286,23 @@ def test_a_writer_at_home_that_outpaces_the_server_does_not_stall_the_guest(tmp_
                 assert thread.submit(guest.ask, "os.mkdir('d') or read('result')").result(PATIENCE) == "done"
             finally:
                 link.unlink()
+
+
+def test_a_file_that_gets_the_inode_number_of_a_node_without_a_descriptor_is_another_file(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _FEW_DESCRIPTORS) as guest:
+        _make(guest, *(fillers := [f"fill/{n}" for n in range(64)]))
+        for n in range(40):
+            (guest.here / f"old{n}").symlink_to("old")
+        numbers = guest.ask("[os.readlink(f'old{n}') and os.lstat(f'old{n}').st_ino for n in range(40)]")
+        guest.ask(f"[os.stat(name) for name in {fillers}]")
+        time.sleep(CacheTimeouts().stable_s + 1)  # an expired entry is not invalidated
+        for n in range(40):
+            (guest.here / f"old{n}").unlink()
+            (guest.here / f"new{n}").symlink_to("new") if n % 2 else (guest.here / f"new{n}").write_text("one")
+        assert {path.lstat().st_ino for path in guest.here.glob("new*")} & set(numbers), "the file system reuses numbers"
+        assert set(guest.ask("[os.readlink(f'new{n}') for n in range(1, 40, 2)]")) == {"new"}
+        guest.do("fds = [os.open(f'new{n}', os.O_RDONLY) for n in range(0, 40, 2)]; [os.read(fd, 9) for fd in fds]")
+        with contextlib.ExitStack() as stack:
+            for n in range(0, 40, 2):
+                stack.enter_context(mmap.mmap(stack.enter_context((guest.here / f"new{n}").open("r+b")).fileno(), 3))[:] = b"two"
+            assert set(guest.ask("[os.pread(fd, 9, 0).decode() for fd in fds]")) == {"two"}

@@ -26,8 +26,8 @@ sleep 1000
 """
 
 
-def run(program: str, directory: Path) -> None:
-    """Boot, run this Python program as root, and power off; fails with its output when it did not end well."""
+def run(program: str, directory: Path) -> str:
+    """Boot, run this Python program as root, and power off.  Returns its output, or fails with that if it did not end well."""
     assert KERNEL.exists(), f"{KERNEL} is missing: tools/omdev/setup/bootstrap.sh test"
     (directory / "program.py").write_text(textwrap.dedent(program))
     init = directory / "init"
@@ -39,3 +39,4 @@ def run(program: str, directory: Path) -> None:
     env = {**os.environ, "TMPDIR": str(directory)}
     done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", env=env)
     assert "ALL RIGHT" in done.stdout, done.stdout[-5000:] + done.stderr[-1000:]
+    return done.stdout

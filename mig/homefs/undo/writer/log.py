@@ -19,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from mig.homefs import nfs
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import BLOCK
@@ -242,7 +243,8 @@ class UndoLog:
                 st, known = os.stat(fd), self.files.get(key)
                 if known is not None and (known.changing or known.found in (None, state(st))):
                     return known  # else all was refused so far, and others have changed it since
-                if st.st_nlink == 0 or self._is_remote(key, fd) is None:
+                is_remote = self._is_remote(key, fd)
+                if st.st_nlink == 0 or is_remote is None or (is_remote and st.st_nlink == 1 and nfs.is_silly_renamed(fd)):
                     return None  # it had gone before the mark, or is of the guest's own making; or it is like a device
                 path, xattrs, slot = self._path(key, fd, known_as), files.xattrs(fd), noting.slot()
                 found = r.Found(
@@ -430,6 +432,14 @@ class UndoLog:
                     file.seen[: r.SLOT.size] = r.SLOT.pack(*file.times, file.links, *file.attributes, file.others)
             except OSError as e:
                 self.failed(e)
+        self.end_change(file, refused=refused)
+
+    def end_removal(self, file: File, links: int, *, refused: bool) -> None:
+        """End the removal of one of the file's ``links`` names, without examining it."""
+        with file.lock:
+            if self._active is not None and not refused:
+                file.links = links - 1
+                file.seen[: r.SLOT.size] = r.SLOT.pack(*file.times, file.links, *file.attributes, file.others)
         self.end_change(file, refused=refused)
 
     @contextlib.contextmanager

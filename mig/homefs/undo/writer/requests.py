@@ -294,7 +294,7 @@ class UndoLayer:
             def record(slots: list[int]) -> r.Remove:
                 return r.Remove(slots[0], name, old.key, self._log.keep(old.fd, old.st), is_directory)
 
-            reply = self._names(lambda: do(q), record, above, *old.tracked)
+            reply = self._names(lambda: do(q), record, above, *old.tracked, removed=old if above.is_on_nfs else None)
             self._log.forget_file(old.key, old.links)
             return reply
 
@@ -328,7 +328,8 @@ class UndoLayer:
                 )  # fmt: skip
 
             others = replaced.tracked if replaced else ()
-            reply = self._names(lambda: do(q), record, above, *([below] if below is not above else []), moved, *others)
+            removed = replaced if below.is_on_nfs and not exchange else None
+            reply = self._names(lambda: do(q), record, above, *([below] if below is not above else []), moved, *others, removed=removed)
             if replaced and not exchange:
                 self._log.forget_file(replaced.key, replaced.links)
             return reply
@@ -343,21 +344,29 @@ class UndoLayer:
             return _Entry(_key(st), -1, st)  # nothing will be left of it
         return _Entry.of(directory, name, held)
 
-    def _names(self, do: Callable[[], bytes], record: Callable[[list[int]], r.Record], above: _Open, *others: _Open) -> bytes:
+    def _names(
+        self, do: Callable[[], bytes], record: Callable[[list[int]], r.Record], above: _Open, *others: _Open, removed: _Entry | None = None
+    ) -> bytes:
         """Log and run ``do``, a namespace change in ``above`` that also affects ``others``.  ``record`` builds the record from all their
-        slots.
+        slots.  ``removed`` is a file that loses its name on NFS, and must be closed first (:mod:`mig.homefs.nfs`).
         """
+
+        def run() -> bytes:
+            if removed is not None and removed.fd >= 0:
+                os.dup2(above.fd, removed.fd, inheritable=False)  # its owner closes the number
+            return do()
+
         log, touched = self._log, list[tuple[File, int]]()
         for o in (above, *others):
             if (file := self._touch(o.key, o.fd)) is None:
-                return do()
+                return run()
             touched.append((file, o.fd))
         directory, refused = touched[0][0], True
         log.note(record([file.slot for file, _ in touched]), directory)
         for file, fd in touched:
             log.begin_change(file, fd, int(file is directory and not file.new))
         try:
-            reply = do()
+            reply = run()
             refused = False
             return reply
         except BaseException:
@@ -366,7 +375,10 @@ class UndoLayer:
         finally:
             log.end_change(directory, refused=refused)
             for file, fd in touched[1:]:
-                log.end_metadata_change(file, fd, refused=refused, attributes=False)
+                if removed is not None and fd == removed.fd:
+                    log.end_removal(file, removed.links, refused=refused)
+                else:
+                    log.end_metadata_change(file, fd, refused=refused, attributes=False)
 
 
 class _Open(Protocol):

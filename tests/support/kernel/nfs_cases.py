@@ -1,0 +1,74 @@
+"""Shell sessions on NFS, each with its output at home.  :func:`main` runs them as a guest, inside user-mode Linux."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+from tests.support.kernel import nfs
+from tests.support.kernel.relayed_host import RelayedHome
+
+JOB, HOME, OTHER = "job", "home", "another client"
+_GONE = "for i in $(seq 50); do ls -A | grep -q ^.nfs || break; sleep 0.1; done"  # a job's output passes no barrier here
+_REUSE = "n=$(stat -c %i {0}); rm -r {0}; for i in $(seq 20); do {1} {0}$i; [ $(stat -c %i {0}$i) != $n ] || break; done; mv {0}$i {0}; "
+_EXPIRE = "sleep 2.5"  # NFS's attribute timeout, and the host's
+REMOVALS = {
+    "rm -r": ([(JOB, """perl -e 'for (1..40) { mkdir "d"; open F, ">d/a"; close F; unlink "d/a"; rmdir "d" or die $! }'""")], ""),
+    "listing after unlink": (
+        [(HOME, "touch $(seq 20)"), (JOB, "perl -le 'for (1..20) { open F, $_; close F; unlink; print for <.nfs*> }'; ls -a")], ". ..",
+    ),
+    "one of two links": ([(JOB, "mkdir d; echo 1 > d/a; ln d/a b; ln -s a d/l; cat d/l; rm d/*; rmdir d; cat b")], "1 1"),
+    "open and unlinked": ([(JOB, "echo 1 > a; exec 3<a; rm a; cat <&3")], "1"),
+    "home removes": ([(HOME, "echo 1 > a; ln -s a l"), (JOB, "stat -c %s a l; touch b"), (HOME, f"rm a b l; {_GONE}; ls -a")], "2 1 . .."),
+    "home replaces": ([(HOME, "echo 1 > a"), (JOB, "cat a"), (HOME, f"echo 2 > b; mv b a; {_GONE}; ls -A"), (JOB, "cat a")], "1 a 2"),
+}  # fmt: skip
+OTHERS = {
+    "reused inode numbers": (
+        [
+            (OTHER, "ln -s old l; mkdir d"), (JOB, "readlink l; ls d"),
+            (OTHER, _REUSE.format("l", "ln -s new") + _REUSE.format("d", "mkdir") + _EXPIRE), (JOB, "readlink l; touch d/a; ls d"),
+        ],
+        "old new a",
+    ),
+    "close writes back": ([(JOB, f"exec 3>a; echo 1 >&3; cat {nfs.EXPORTED}/$CASE/a")], "1"),
+    "full disk": (
+        [(OTHER, "fallocate -l 1G fill 2>&-"), (JOB, "dd if=/dev/zero of=a bs=99k count=1 2>&-; echo $?"), (OTHER, "rm fill")], "1",
+    ),
+}  # fmt: skip
+_PICTURE = "find . -printf '%p %y %m %l\\n' | sort; cat a d/*"
+_CHANGE = "echo 3 >> a; rm -r d; mkdir e; echo 4 > e/c; mv e/c a; exec 3>t; rm t; echo 5 >&3"
+
+
+def _run(steps, name, job_root):
+    """Return the output of ``steps`` in a directory that only its user may search, so that root is squashed."""
+    tops, said = {JOB: f"{job_root}{nfs.MOUNTED}", HOME: nfs.MOUNTED, OTHER: nfs.EXPORTED}, []
+    user = {"user": 1000, "group": 1000, "extra_groups": [], "env": {**os.environ, "CASE": name}}
+    subprocess.run(["mkdir", "-p", "-m700", name], check=True, **user)
+    for place, script in steps:
+        argv = ["env", "-C", name, "sh", "-c", f"exec 2>&1; {script}"]
+        said += subprocess.run(argv, cwd=tops[place], capture_output=True, text=True, **user).stdout.split()
+    return " ".join(said)
+
+
+def main():
+    """Print the output of each case as a line of JSON."""
+    nfs.start()
+    home = RelayedHome(Path("/run"), writes_behind=True)
+    host = home.host()
+    root, found = f"/proc/{host.pid}/root{host.root}", {}
+    for case, (steps, _) in REMOVALS.items():
+        found[case] = _run(steps, str(len(found)), root)
+
+    found["before"] = _run([(HOME, f"mkdir d; echo 1 > a; echo 2 > d/b; ln -s b d/l; {_PICTURE}")], "undone", root)
+    os.mkdir("/run/undo")
+    assert home.ask("mark", number=1, directory="/run/undo") == {"op": "marked"}
+    found["errors"] = _run([(JOB, _CHANGE), (HOME, _GONE)], "undone", root)
+    found["conflicts"] = home.ask("undo", to=1)["conflicts"]
+    found["after"] = _run([(HOME, f"{_GONE}; {_PICTURE}")], "undone", root)
+
+    host = home.host()
+    root = f"/proc/{host.pid}/root{host.root}"
+    for case, (steps, _) in (REMOVALS | OTHERS).items():
+        found[f"{case}, logged" if case in found else case] = _run(steps, str(len(found)), root)
+    print(json.dumps(found))
+    home.end()
