@@ -13,42 +13,48 @@ import errno
 import os
 import re
 import threading
-from collections import Counter
+import time
 
 from mig.homefs.node import Node
 from mig.kernel import libc, procfs
 
-CONTENDED_S = 0.2
-"""Seconds for which a lookup holds a file that was just replaced under a request.  The host's kernel retries only once after ESTALE."""
+RETRY_S = 1.0
+"""Seconds for which a name stays contended after a request has found it replaced, and for which its lookup then holds the file.
+
+The host's kernel retries a call only once after ESTALE, so the file must not vanish again between that lookup and the next request.
+"""
 _SILLY = re.compile(rb"/\.nfs[0-9a-f]{24}$")
 
 
 class Holds:
-    """The transient nodes that each thread is using.  The caller must serialize access."""
+    """The reasons for which transient descriptors are open.  The caller must serialize access."""
 
     def __init__(self) -> None:
         self.by_thread: dict[threading.Thread, set[Node]] = {}
-        self._counts = Counter[Node]()
+        self.for_retry: set[Node] = set()
+        self._contended: dict[tuple[int, bytes], float] = {}  # by directory and name: until when (monotonic)
 
     def add(self, node: Node) -> None:
         """Hold ``node`` for the calling thread."""
-        if node not in (own := self.by_thread.setdefault(threading.current_thread(), set())):
-            own.add(node)
-            self.acquire(node)
+        self.by_thread.setdefault(threading.current_thread(), set()).add(node)
 
-    def take(self) -> list[Node]:
-        """Return the nodes of the calling thread and of those that have ended.  Each needs a :meth:`release`."""
+    def release(self) -> set[Node]:
+        """End the holds of the calling thread and of those that have exited, and return their nodes."""
         done = [thread for thread in self.by_thread if thread is threading.current_thread() or not thread.is_alive()]
-        return [node for thread in done for node in self.by_thread.pop(thread)]
+        return {node for thread in done for node in self.by_thread.pop(thread)}
 
-    def acquire(self, node: Node) -> None:
-        """Hold ``node`` until a :meth:`release`."""
-        self._counts[node] += 1
+    def __contains__(self, node: Node) -> bool:
+        return node in self.for_retry or any(node in held for held in self.by_thread.values())
 
-    def release(self, node: Node) -> bool:
-        """End one hold, and return whether it was the last."""
-        self._counts[node] -= 1
-        return not self._counts[node] and not self._counts.pop(node)
+    def note_replaced(self, node: Node) -> None:
+        """Record that a request for ``node`` fails with ESTALE."""
+        now = time.monotonic()
+        self._contended = {name: until for name, until in self._contended.items() if until > now}
+        self._contended[node.parent, node.name] = now + RETRY_S
+
+    def is_contended(self, node: Node) -> bool:
+        """Return whether the lookup that has found ``node`` may be such a retry."""
+        return self._contended.get((node.parent, node.name), 0.0) > time.monotonic()
 
 
 def is_silly_renamed(fd: int) -> bool:

@@ -94,7 +94,8 @@ class Node:
     used: int = 0
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
     is_on_nfs: bool = False
-    finder: FileIds | None = None  # if its descriptor is transient (mig.homefs.nfs): the credentials that open it again
+    is_transient: bool = False  # its descriptor: mig.homefs.nfs
+    finder: FileIds | None = None  # on NFS, which may squash root: the credentials of its last lookup
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking
     mount: int = 0  # the ID of its descriptor's mount, once parking has asked

@@ -45,7 +45,7 @@ class NodeIndex:
         self._next = ROOT_ID + 1
         self._tick = 0
         self._in_use: defaultdict[int, deque[int]] = defaultdict(lambda: deque(maxlen=_IN_USE))  # node ids, by thread
-        self._holds, self._contended = nfs.Holds(), deque[tuple[int, bytes]](maxlen=64)
+        self._holds = nfs.Holds()
         self._lock = threading.RLock()
 
     def get(self, node_id: int) -> Node:
@@ -56,10 +56,10 @@ class NodeIndex:
         self._in_use[threading.get_ident()].append(node_id)
         self._tick += 1
         node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
-        if node.fd < 0 or node.finder is not None:
+        if node.fd < 0 or node.is_transient:
             with self._lock:
                 self._reopen(node)
-                if node.finder is not None:
+                if node.is_transient:
                     self._holds.add(node)
         return node
 
@@ -67,22 +67,29 @@ class NodeIndex:
         """Close the transient descriptors (:mod:`mig.homefs.nfs`) that only the calling thread has been using."""
         if self._holds.by_thread:
             with self._lock:
-                for node in self._holds.take():
-                    self._unhold(node)
+                for node in self._holds.release():
+                    self._close_if_unused(node)
 
-    def _unhold(self, node: Node) -> None:
-        with self._lock:
-            if self._holds.release(node) and node.fd >= 0 and not node.handles and node.id in self.by_id:
-                self._close(node)
+    def let_go(self, node: Node) -> None:
+        """Close a transient descriptor unless it is open or in a request's use, because the guest closes or removes the file."""
+        if node.is_transient:
+            with self._lock:
+                self._holds.for_retry.discard(node)
+                self._close_if_unused(node)
 
-    def _make_transient(self, node: Node) -> None:
-        """Close the descriptor of a node that the calling thread has looked up at the end of its request.  Needs the lock."""
-        node.finder = syscalls.file_ids()
+    def _close_if_unused(self, node: Node) -> None:
+        if node.fd >= 0 and not node.handles and node.id in self.by_id and node not in self._holds:
+            self._close(node)
+
+    def _found_on_nfs(self, node: Node) -> None:
+        """Record that the calling thread has looked up ``node``.  Needs the lock."""
+        node.finder, node.is_transient = syscalls.file_ids(), node.regular or stat.S_ISLNK(node.passable[0])
+        if not node.is_transient:
+            return
         self._holds.add(node)
-        if (node.parent, node.name) in self._contended:
-            self._contended.remove((node.parent, node.name))
-            self._holds.acquire(node)
-            threads.start("contended", self._unhold, node, after_s=nfs.CONTENDED_S)
+        if self._holds.is_contended(node) and node not in self._holds.for_retry:
+            self._holds.for_retry.add(node)
+            threads.start("retry", self.let_go, node, after_s=nfs.RETRY_S)
 
     def _find(self, fd: int, st: os.stat_result) -> Node | None:
         """Return the node of the file ``fd``, if any.  That of a deleted file with its inode number is parked for good.  Needs the lock."""
@@ -180,6 +187,12 @@ class NodeIndex:
 
     def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
         """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
+        if directory.finder is None:
+            return self._stat_by_path(directory, name)
+        with syscalls.with_file_ids(directory.finder):
+            return self._stat_by_path(directory, name)
+
+    def _stat_by_path(self, directory: Node, name: bytes) -> os.stat_result | None:
         top, path = directory, b""
         try:
             while top.fd < 0 and len(path) < _PATH_MAX:  # renames at home can leave a cycle of stale parents
@@ -258,10 +271,10 @@ class NodeIndex:
             closed[node.id] = node
             node = self.by_id[node.parent]
         for node in reversed(closed.values()):
-            with contextlib.nullcontext() if node.finder is None else syscalls.with_file_ids(node.finder):  # NFS may squash root
+            with syscalls.with_file_ids(node.finder):
                 fd = _open_again(node, self.by_id[node.parent].fd)
             if fd < 0:
-                self._contended.append((node.parent, node.name))
+                self._holds.note_replaced(node)
                 raise OSError(errno.ESTALE, "the file is no longer where it was")
             node.fd, node.mount = fd, 0
             self._count_open(node)
@@ -269,11 +282,15 @@ class NodeIndex:
 
 def _open_again(node: Node, directory: int) -> int:
     """Return a new descriptor for ``node``, or -1 if its name no longer leads to it."""
-    with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as unless_found:
-        unless_found.callback(os.close, fd := os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory))
-        if _is_file_of(node, fd, os.stat(fd)):
-            unless_found.pop_all()
-            return fd
+    with contextlib.ExitStack() as unless_found:
+        try:
+            unless_found.callback(os.close, fd := os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory))
+            if _is_file_of(node, fd, os.stat(fd)):
+                unless_found.pop_all()
+                return fd
+        except OSError as e:
+            if e.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
     return -1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import time
@@ -73,12 +74,20 @@ class NodeTable(CachedMetadata):
             return self.adopt(os.dup(fd), parent, name, pinned=True)
         if (entry := self._renew(above, name)) is not None:
             return entry
+        try:
+            return self._open_entry(above, name, automount=automount)
+        except OSError as e:
+            if e.errno != errno.ESTALE:  # NFS had the name of a replaced file cached; Linux would retry a stat(2) too
+                raise
+        return self._open_entry(above, name, automount=automount)
+
+    def _open_entry(self, above: Node, name: bytes, *, automount: bool) -> bytes:
         flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             fd = os.open(name, flags | os.O_DIRECTORY * automount, dir_fd=above.fd)
         except NotADirectoryError:
             fd = os.open(name, flags, dir_fd=above.fd)
-        return self.adopt(fd, parent, name)
+        return self.adopt(fd, above.id, name)
 
     def _renew(self, above: Node, name: bytes) -> bytes | None:
         """Return the entry of ``name`` like :meth:`lookup` if it is recorded as cached and has not changed, else None.
@@ -134,7 +143,11 @@ class NodeTable(CachedMetadata):
 
         ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.
         """
-        until, st = time.monotonic(), os.stat(fd)
+        try:
+            until, st = time.monotonic(), os.stat(fd)
+        except OSError:
+            os.close(fd)
+            raise
         key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
             st = os.stat(fd)
@@ -156,8 +169,8 @@ class NodeTable(CachedMetadata):
                     os.close(fd)
             if pinned:
                 node.handles |= NAMELESS
-            if node.is_on_nfs and (node.regular or stat.S_ISLNK(st.st_mode)):
-                self._make_transient(node)
+            if node.is_on_nfs:
+                self._found_on_nfs(node)
             node.used, node.lacks_atime = self._tick, False
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)

@@ -397,9 +397,8 @@ class Operations(NameOperations):
         if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
             node.version = settled(node.opened or version(os.stat(node.fd)))
         if self.handles.release(number) is not None and node is not None:
-            if node.finder is not None:
-                self.nodes.get(node_id)  # so that the end of this request closes it
             node.handles -= 1
+            self.nodes.let_go(node)
 
     # -- directories -----------------------------------------------------------------------------------------------------------------
 

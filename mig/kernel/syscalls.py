@@ -100,21 +100,22 @@ def file_ids() -> FileIds:
 
 
 @contextlib.contextmanager
-def with_file_ids(ids: FileIds) -> Iterator[None]:
-    """Give the calling thread a result of :func:`file_ids` for the duration of the block."""
+def with_file_ids(ids: FileIds | None) -> Iterator[None]:
+    """Give the calling thread a result of :func:`file_ids`, if any, for the duration of the block."""
 
     def become(uid: int, gid: int, groups: tuple[int, ...]) -> None:
         setgroups((c_uint * len(groups))(*groups))
         setfsgid(gid)
         setfsuid(uid)
 
-    if (was := file_ids()) != ids:
-        become(*ids)
+    if ids is None or (was := file_ids()) == ids:
+        yield
+        return
+    become(*ids)
     try:
         yield
     finally:
-        if was != ids:
-            become(*was)
+        become(*was)
 
 
 def getgrouplist(user: str, gid: int) -> list[int]:

@@ -177,7 +177,9 @@ class CachedMetadata(NodeIndex):
 
     def _loses_name(self, name: Name, *, is_moved: bool) -> Node | None:
         """Record what the host's kernel does to the attributes of a regular file whose ``name`` it moves or removes, and return that."""
-        if (node := self.dentry(*name)) is None or not node.regular:
+        if (node := self.dentry(*name)) is not None:
+            self.let_go(node)
+        if node is None or not node.regular:
             return None
         (mode, uid, gid, links), node.is_installed = node.sent_ownership, False
         node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()
