@@ -160,6 +160,24 @@ def test_installed_software_stays_cached_and_coherent_until_its_timeout(lab: Any
     lab.wait_for(lambda: not held("/usr"), "installed software is parked")
 
 
+@pytest.mark.thorough
+def test_a_users_environment_stays_cached_until_one_of_its_files_is_removed(lab: Any) -> None:
+    def held() -> set[str]:
+        names = (to for its in procfs.targets(procfs.tree(*idle(lab, "n1"))).values() for to in its.values())
+        return {os.path.basename(name) for name in names if name.startswith(f"{AT}/")}
+
+    make = "mkdir other site-packages; echo 1 | tee site-packages/a.py site-packages/b.py; touch -d 2001-01-01 */*; sleep 0.1"
+    lab.run("n1", make, USER, cwd=AT, check=True)
+    away(lab, "ls other; cat */*.py")
+    lab.wait_for(lambda: "other" not in held(), "the other files are parked")
+    assert held() == {"site-packages", "a.py", "b.py"}
+    lab.run("n1", "echo 22 > site-packages/a.py", USER, cwd=AT, check=True)
+    assert away(lab, "cat */*.py") == "22\n1\n"
+    lab.run("n1", "rm site-packages/b.py", USER, cwd=AT, check=True)
+    lab.wait_for(lambda: not held(), "its space is free")
+    assert away(lab, "cat */*.py") == "22\n"
+
+
 @pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.thorough)])
 def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(lab: Any, seeds: int) -> None:
     """Each change follows a job at once, while root's files and all directories linger."""
