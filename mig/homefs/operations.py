@@ -7,6 +7,7 @@ bytes that it left in the request's buffer.  Requests that open, create or chang
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import time
@@ -382,16 +383,22 @@ class Operations(NameOperations):
         fh, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
         self.locks.flush(r.node, fh, owner)
         if (f := self.handles.files.get(fh)) is not None and f.flags & os.O_ACCMODE:
-            if self._sharing.cache_mode(f.key) is CacheMode.UNKNOWN:
-                self._mapped.unwritten.flush(f.key, f.fd)
+            self._write_to_server(f)
             self._mapped.unwritten.report(f.key)
         return b""
+
+    def _write_to_server(self, f: OpenFile) -> None:
+        if f.flags & os.O_ACCMODE and not f.generated and self._sharing.is_remote(f.key):
+            self._mapped.unwritten.flush(f.key, f.fd)
 
     def release(self, r: Request) -> bytes:
         self._release(r.node, p.RELEASE_IN.unpack_from(r.body)[0])
         return b""
 
     def _release(self, node_id: int, number: int) -> None:
+        if (f := self.handles.files.get(number)) is not None:
+            with contextlib.suppress(OSError):  # no descriptor is left; the file must be closed all the same
+                self._write_to_server(f)  # a mapping outlasts the last FLUSH
         self.locks.release(number)
         node = self.nodes.by_id.get(node_id)
         if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:

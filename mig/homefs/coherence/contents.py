@@ -180,6 +180,10 @@ class SharingTracker:
                 self._settle(use)
             return use is not None and use.lease < 0 and not use.writers
 
+    def is_remote(self, key: Key) -> bool:
+        """Return whether a file that the guest has open lies on a network file system."""
+        return self._remote.get(key[0], False)
+
     def is_watched(self, key: Key) -> bool:
         """Return whether opens of the file at home wait for the server's permission."""
         return (use := self._uses.get(key)) is not None and use.watched
