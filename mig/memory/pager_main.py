@@ -76,9 +76,8 @@ class Process:
         pager = Pager(listener, self.say, self._reconnect, events)
         pair = None
         try:
-            if not (adopt and adopt.whole):
-                pair = self._first_pair()
             if listener is not None:
+                pair = self._first_pair()
                 listener.bind(self.start.socket)
                 listener.listen(1)
             if adopt:
@@ -93,13 +92,13 @@ class Process:
         if pair is not None:
             pager.connected(*pair)
         else:
-            self._reconnect()  # it may not have been told yet that it is not needed any more
+            self._reconnect()  # a replacement outlasts an outage; even with all memory, it may still have to release the source
         for fd in self.holders:
             pager.poll.register(fd, select.EPOLLIN)
         faults.reach_blocking(Fault.BEFORE_CONNECTED)
         self.say(messages.Connected(guardians=list(self.holders.values()), log=events.fd))
         if adopt and adopt.pushing:
-            pager.start_push(again=True)
+            pager.start_push()
         try:
             self._loop(pager)
         except (OSError, EOFError, InjectedFault):

@@ -171,6 +171,27 @@ def test_fault_in_the_middle_of_postcopy(lab: Any, faults: Faults, node: str, ac
     lab.signal("n1", block.pid, 9)
 
 
+@pytest.mark.thorough
+def test_a_pager_is_replaced_while_the_source_is_unreachable(lab: Any, faults: Faults) -> None:
+    alone(lab)
+    block = Block(lab, "outage")
+    faults.set("n2", "mid_postcopy", "hang")
+    move(lab, block.pid, "n2", "post-copy")
+    faults.wait("n2", "mid_postcopy")
+    failures = "cat /run/mig/log/* | grep -c 'the page source cannot be reached'"
+    before = lab.run("n2", failures).stdout
+    lab.run("n2", "ip rule add pref 7 ipproto tcp unreachable", check=True)
+    try:
+        assert kill(lab, ("pager",))
+        faults.clear("n2", "mid_postcopy")
+        lab.wait_for(lambda: lab.run("n2", failures).stdout != before, "the next pager has tried to connect")
+    finally:
+        lab.run("n2", "ip rule del pref 7", check=True)
+    assert outcome(lab, block) == "goes on"
+    arrived(lab, block.pid, 1)
+    lab.signal("n1", block.pid, 9)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_deaths_at_random_times(own_lab: Callable[..., Any], record_property: Callable[[str, object], None]) -> None:

@@ -240,12 +240,12 @@ class Pager:
         for index, source in self.asked:
             self._request(index, source)
 
-    def start_push(self, *, again: bool = False) -> None:
-        """Request all memory, because the guest is running. A replacement pager passes ``again``, which lists the missing ranges."""
+    def start_push(self) -> None:
+        """Request all memory, because the guest is running. Without a connection, :meth:`connected` sends the request."""
         self.placing = self.pushing = True
         self._last_received = time.monotonic()
         if self.push is not None and not self.whole:
-            self._send(self.push.sock, pages.Push(missing=self.missing_ranges() if again else None))
+            self._send(self.push.sock, pages.Push(missing=None))
 
     def missing_ranges(self) -> list[tuple[int, int, int]]:
         """Return the ranges that are neither installed nor in the page store, as (process index, start, end)."""
