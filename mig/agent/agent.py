@@ -325,12 +325,13 @@ class Agent:
                 thawed = lc.Condition.STOPPED if state == "stopped" else lc.Condition.RUNNING
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.FROZEN if on else thawed, by_freezer=True))
                 await g.watchers.changed()
-            case home.Stopped(sig=sig) if is_current:
+            case home.Stopped(sig=sig, serial=serial) if is_current:
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.STOPPED))
-                await self.signals.stop_deputy(sig)
+                await self.signals.stop_deputy(sig, lambda: k.stops.is_current(serial))
                 await self.moves.parent.tell(home.Stopped(sig=sig))
-            case home.Continued():
-                self.deputy.resume()
+            case home.Continued(serial=serial):
+                if k.stops.is_current(serial):
+                    self.deputy.resume()
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.RUNNING))
                 await self.moves.parent.tell(home.Continued())
             case home.Lost(why=why) if is_current:

@@ -62,6 +62,7 @@ class DeputyHandle:
         self.warn: Callable[[str], None] = log.warning
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
+        self._early_stop = 0  # the signal that has stopped the guest before we had its deputy
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
         self._members: held_memory.HeldMembers | None = None  # of the tree that left home, while their memory is served
 
@@ -114,6 +115,8 @@ class DeputyHandle:
         self._in_place.set()
         try:
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
+            if self._early_stop:
+                self._deputy.stop(self._early_stop)
         except ProcessLookupError:
             self.on_death()
         self._on_originals_gone()
@@ -213,11 +216,14 @@ class DeputyHandle:
 
     def stop(self, sig: int) -> None:
         """Stop the deputy with the signal that has stopped the guest."""
-        if self._deputy is not None and procfs.state(self.pid) != "T":  # a deputy that is already stopped would stop again after SIGCONT
+        if self._deputy is not None:
             self._deputy.stop(sig)
+        else:
+            self._early_stop = sig
 
     def resume(self) -> None:
         """Continue the deputy if it is still stopped only because the guest was."""
+        self._early_stop = 0
         if self._deputy is not None:
             self._deputy.resume()
 

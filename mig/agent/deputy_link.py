@@ -18,6 +18,7 @@ from mig import timeouts
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs, syscalls
+from mig.kernel.ptrace import STOP_SIGNALS
 from mig.kernel.ready import readable
 from mig.messages.children import Origin
 from mig.model import ProcessId
@@ -65,6 +66,8 @@ class DeputyLink:
         self._forked: asyncio.Future[int] | None = None
         self._stop_signal = 0
         """The signal of the stop that the deputy shares with its process, until the deputy is continued."""
+        self._has_sigstop = False
+        """Whether that stop is a SIGSTOP for the deputy, which :meth:`poll_sigstop` has found."""
         self._has_resumed = False
         self._is_stop_ordered = False
         """Whether a stop of the deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
@@ -110,7 +113,12 @@ class DeputyLink:
                 if self._stop_signal:  # the guest has stopped again, and the deputy has ignored that order
                     self.stop(self._stop_signal)
                 return
-            self._stop_signal = 0
+            self._stop_signal, self._has_sigstop = 0, False
+        elif s.sig in STOP_SIGNALS and self._has_sigstop:  # the deputy runs, so this signal has discarded a pending SIGCONT
+            self._stop_signal, self._has_sigstop = 0, False
+            self.on_signal(as_sent(dataclasses.replace(s, sig=int(signal.SIGCONT)), self.deputy.pid))
+        elif s.sig in STOP_SIGNALS and self._stop_signal:  # it may have discarded one that has ended or cancelled our order
+            self.stop(self._stop_signal)
         if link.should_forward(s, leads=self._leads):
             self.on_signal(as_sent(s, self.deputy.pid))
 
@@ -190,11 +198,13 @@ class DeputyLink:
 
     def stop(self, sig: int) -> None:
         """Make the deputy stop itself with ``sig``, as the guest has, unless a SIGCONT for the guest is already under way."""
-        self._stop_signal, self._is_stop_ordered = sig, True
-        self._send(link.stop_packet(sig, unless_continued=True))
+        if not self._has_sigstop:
+            self._stop_signal, self._is_stop_ordered = sig, True
+            self._send(link.stop_packet(sig, unless_continued=True))
 
     def resume(self) -> None:
         """End a stop that the deputy shares with its guest, because that has continued without a SIGCONT through the deputy."""
+        self.drain()
         if self._stop_signal:
             self.wake()
 
@@ -208,7 +218,7 @@ class DeputyLink:
             return False
         if procfs.state(self.deputy.pid) != "T":  # after the drain, so that the SIGCONT which ends this stop is forwarded later
             return False
-        self._stop_signal = signal.SIGSTOP
+        self._stop_signal, self._has_sigstop = signal.SIGSTOP, True
         return True
 
     def may_be_stopped(self) -> bool:
@@ -217,7 +227,7 @@ class DeputyLink:
 
     def wake(self) -> None:
         """Send SIGCONT to the deputy's thread. Pending for the process, it would absorb one that the guest needs."""
-        self._stop_signal, self._has_resumed = 0, True
+        self._stop_signal, self._has_sigstop, self._has_resumed = 0, False, True
         if not readable(self._pidfd, seconds=0):  # else its PID may be another's
             syscalls.signal_thread(self.deputy.pid, signal.SIGCONT, self.deputy.pid)
 

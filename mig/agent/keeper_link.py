@@ -9,6 +9,7 @@ import time
 from typing import Any
 
 from mig import timeouts, wire
+from mig.agent.stop_reports import StopReports
 from mig.control_socket import Reply
 from mig.messages import home, semaphores
 from mig.messages.children import ChildSignal
@@ -31,6 +32,7 @@ class KeeperLink:
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}  # those that are awaited, by op
         self._received_at = time.monotonic()
         self._clock_ahead: int | None = None
+        self.stops = StopReports()
         self.delivers_origins = False
         """See :attr:`mig.messages.home.Running.origins`."""
         self.rescans = False

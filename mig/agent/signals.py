@@ -60,12 +60,13 @@ class SignalForwarder:
             self._send(m)
         self._queued.clear()
 
-    async def stop_deputy(self, sig: int) -> None:
-        """Stop the deputy with the signal that has stopped the guest."""
+    async def stop_deputy(self, sig: int, is_current: Callable[[], bool]) -> None:
+        """Stop the deputy with the signal that has stopped the guest, if that report still ``is_current``."""
         if (terminal := self._externals.terminal) is not None:
             with contextlib.suppress(ConnectionError):
                 await terminal.sync()  # the guest's output and modes must arrive before the shell takes the terminal
-        self._deputy.stop(sig)
+        if is_current():
+            self._deputy.stop(sig)
 
     async def watch_sigstop(self) -> None:
         """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""

@@ -31,7 +31,7 @@ from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.callers import HAS_CLOSED, UNLOCK_CLOSED
 from mig.homefs.client import mount
-from mig.kernel import oom, priority, tracepoints
+from mig.kernel import oom, priority, procfs, tracepoints
 from mig.kernel.cgroup import leave_unit
 from mig.messages import children, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -69,6 +69,7 @@ class Keeper(RunningKeeper):
         try:
             while True:
                 if floods.absorbs(m := await self.agent.receive()):
+                    self._acknowledge(m.get("serial"), m.get("pid"), m["sig"])
                     continue
                 try:
                     if self.prepared.files is not None and (paths := self.prepared.files.take_renamed()):
@@ -94,14 +95,28 @@ class Keeper(RunningKeeper):
         once = partial(self._direct_signals.forward, partial(self.children.find, pid), sig, sender, deliver)
         self._home_cgroups.sentinel.forward(pid, sig, sender, once)
 
+    def _acknowledge(self, serial: int | None, child: int | None, sig: int = 0) -> None:
+        """Name ``serial`` in our reports, once the signals that are held back have been delivered or dropped."""
+
+        def note(serial: int) -> None:
+            self.children.note_serial(serial)
+            if child is not None:
+                self.children.repeat(child)
+            elif sig == signal.SIGCONT and self._stop_signal and procfs.state(self.guest.pid) == "T":  # dropped as a duplicate
+                self._tasks.spawn(self.tell_agent(home.Stopped(sig=self._stop_signal, serial=serial)))
+
+        if serial is not None:
+            self._direct_signals.forward(lambda: None, 0, 0, partial(note, serial))
+
     async def _handle_agent_message(self, m: wire.Map) -> None:
         match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
-            case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at):
+            case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at, serial=serial):
                 self.guest.note_signal(at)
                 await self.guest.wait_until_resumed()
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
+                self._acknowledge(serial, None, sig)
             case home.Print() as warnings:
                 self._tasks.spawn(self._print(warnings))
             case home.Successor() as successor:
@@ -110,13 +125,15 @@ class Keeper(RunningKeeper):
                 self.guest.note_signal(sent.at)
                 await self.guest.wait_until_resumed()
                 if sent.parent_death and (wanted := self.tracers.parent_death) and not (sig := wanted.latest(self.guest, sig)):
-                    return
-                if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
+                    log.info("the parent-death signal was cancelled")
+                elif self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
                     self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender, origin))
+                self._acknowledge(sent.serial, pid)
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
-            case children.Rescan(pid=pid):
+            case children.Rescan(pid=pid, serial=serial):
                 self.children.repeat(pid)
+                self._acknowledge(serial, pid)
             case children.Pids() as pid_range:
                 if pid_range.first:
                     self.tracers.add_own(PidRange(pid_range.first, pid_range.last))

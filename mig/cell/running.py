@@ -54,6 +54,8 @@ class RunningKeeper(DestinationKeeper):
         self._without_files = False
         self._kept, self._has_arrived = threading.Event(), asyncio.Event()
         self._has_exited = self._is_stop_held = self._has_parent_exited = False
+        self._stop_signal, self._has_sigcont = 0, False
+        """The signal of the root's reported stop, until that ends; and whether home has sent a SIGCONT since the last such stop."""
         self._expects_stop = False
         """Whether the next stop is not the root's own doing: home has sent it, or the root has arrived stopped."""
         self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
@@ -235,11 +237,18 @@ class RunningKeeper(DestinationKeeper):
                     self.row.state, self._expects_stop = "stopped", False
                     if is_own:
                         await self._deliver_output()
-                    await self.tell_agent(home.Stopped(sig=sig))
+                    await self._report_stop(sig)
                 case _:
-                    self.row.state = "running"
-                    await self.tell_agent(home.Continued())
+                    self.row.state, self._stop_signal = "running", 0
+                    await self.tell_agent(home.Continued(serial=self.children.serial))
         return None
+
+    async def _report_stop(self, sig: int) -> None:
+        """Report the root's stop, as outdated if home's SIGCONT has overtaken the cell's event. During a dump its state tells nothing."""
+        is_over = self._has_sigcont and not self.held and procfs.state(procfs.live_thread(self.guest.pid)) in ("R", "S", "D")
+        if not is_over:
+            self._stop_signal, self._has_sigcont = sig, False
+        await self.tell_agent(home.Stopped(sig=sig, serial=-1 if is_over else self.children.serial))
 
     def _must_hurry(self) -> bool:
         is_stopped = self.row.state == "stopped" and not self._is_stop_held
@@ -299,8 +308,9 @@ class RunningKeeper(DestinationKeeper):
             self.network.interrupt_drain()
         if sig in _STOPS:
             self._expects_stop, self._is_stop_held = True, False
-        elif sig == signal.SIGCONT and self.row.state == "stopped":
-            self._expects_stop = False
+        elif sig == signal.SIGCONT:
+            self._stop_signal, self._has_sigcont = 0, True
+            self._expects_stop &= self.row.state != "stopped"
         if self._survivors is None:
             self.children.signal_root(self.guest, sig, sender, origin, group=group)
         else:

@@ -78,6 +78,8 @@ class Processes(Message, op="processes", by="the keeper"):
     """The highest PID that is known to be allocated in it."""
     overrun: bool = False
     """Whether the cell has allocated PIDs outside its range since the previous message."""
+    serial: int | None = None
+    """The last serial number that had taken effect when the scan began (:mod:`mig.agent.stop_reports`); -1 if more of it follows."""
 
 
 @record(frozen=True, kw_only=True)
@@ -102,6 +104,8 @@ class ChildSignal(Message, op="child signal", by="the agent"):
     origin: Origin | None = None
     at: float | None = None
     """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
+    serial: int | None = None
+    """For SIGSTOP and SIGCONT: see :mod:`mig.agent.stop_reports`."""
     parent_death: bool | None = None
     """It is the root's parent-death signal, which the root may have changed or cancelled meanwhile."""
 
@@ -118,6 +122,8 @@ class Rescan(Message, op="rescan", by="the agent"):
     """Scan again, and report process ``pid`` even if it has not changed."""
 
     pid: int
+    serial: int | None = None
+    """See :mod:`mig.agent.stop_reports`."""
 
 
 @record(frozen=True, kw_only=True)

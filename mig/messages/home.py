@@ -162,11 +162,16 @@ class Stopped(Message, op="stopped", by="the keeper"):
     """A signal has stopped the guest."""
 
     sig: int
+    serial: int | None = None
+    """The last serial number that had taken effect (:mod:`mig.agent.stop_reports`); -1 if the report is known to be outdated."""
 
 
 @record(frozen=True, kw_only=True)
 class Continued(Message, op="continued", by="the keeper"):
     """The stopped guest has been continued."""
+
+    serial: int | None = None
+    """See :attr:`Stopped.serial`."""
 
 
 @record(frozen=True, kw_only=True)
@@ -683,6 +688,8 @@ class Signal(Message, op="signal", by="the agent"):
     origin: Origin | None = None
     at: float | None = None
     """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
+    serial: int | None = None
+    """For SIGSTOP and SIGCONT: see :mod:`mig.agent.stop_reports`."""
 
 
 @record(frozen=True, kw_only=True)

@@ -185,6 +185,7 @@ class Children:
                 await k.send(await self._reservations.allocate(k.epoch, question))
             case Processes() as scan:
                 if k.epoch == self._guest.life.epoch and not self._is_closed:
+                    k.stops.note_scan(scan.serial)
                     self._on_scan(k.epoch, scan)
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
@@ -332,6 +333,10 @@ class Children:
         """See :class:`mig.agent.children.deputies.Owner`."""
         return self._deputy.link
 
+    def is_scanned(self, pid: int) -> bool:
+        """See :class:`mig.agent.children.deputies.Owner`."""
+        return (k := self._keepers.current) is None or k.stops.is_scanned(pid)
+
     def forward(self, m: ChildSignal) -> None:
         """Send a signal to the keeper, or queue it while the guest is being moved, dumped, stored or restarted."""
         if self._is_shutdown(m.sig):
@@ -358,6 +363,8 @@ class Children:
         if is_older and m.origin is not None and m.origin.value:
             where = self._guest.row.where
             self.report_and_warn(f"signal {m.sig} has reached it without its value (sigqueue): {where} runs an older version; update it")
+        if k is not None and m.sig in (signal.SIGSTOP, signal.SIGCONT):
+            m = dataclasses.replace(m, serial=k.stops.next_for_child(m.pid) if isinstance(m, ChildSignal) else k.stops.next_for_root())
         if is_older and isinstance(m, ChildSignal) and not m.pid:
             for p in self._deputies.processes.values():
                 if p.pgid == self._guest.facts.pgid:

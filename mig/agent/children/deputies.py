@@ -39,6 +39,9 @@ class Owner(Protocol):
     def root(self) -> DeputyLink | None:
         """Return the root's deputy, while there is one."""
 
+    def is_scanned(self, pid: int) -> bool:
+        """Return whether the latest scan shows the effect of each SIGSTOP and SIGCONT that was sent for the process."""
+
     def forward(self, m: ChildSignal) -> None:
         """Pass a signal on to the guest."""
 
@@ -220,9 +223,11 @@ class ChildDeputies:
             child.deputy.join_group(group)
 
     def _mirror_stop(self, child: _Child, now: Process) -> None:
-        is_news, child.last_report = now is not child.last_report, now
-        if is_news and now.stopped != child.is_stopped:
+        if now.stopped != child.is_stopped:
             child.deputy.drain()
+        if is_news := now is not child.last_report and self._owner.is_scanned(now.pid):
+            child.last_report = now
+        if is_news and now.stopped != child.is_stopped:
             child.is_stopped = now.stopped
             if now.stopped:
                 child.deputy.stop(signal.SIGSTOP)

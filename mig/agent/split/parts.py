@@ -330,7 +330,7 @@ class Parts:
     def _on_scan(self, processes: Mapping[int, Process]) -> None:
         self._processes = processes
         self._scanned.set()
-        for pid in self._relays.keys() & processes.keys():
+        for pid in filter(self._children.is_scanned, self._relays.keys() & processes.keys()):
             self._relays[pid].on_scan(processes[pid])
         for p in processes.values():
             if p.ppid in self._relays and p.comm == b"mig-deputy":
@@ -348,7 +348,7 @@ class Parts:
         def rescan() -> bool:
             if (k := self._keepers.current) is None or not k.rescans:
                 return False
-            self._keepers.send(Rescan(pid=s.pid))  # if the guest moves first, its next keeper reports all processes
+            self._keepers.send(Rescan(pid=s.pid, serial=k.stops.next_for_child(s.pid)))  # or else the next keeper reports all processes
             return True
 
         def signal_part(sig: int, origin: Origin | None) -> None:

@@ -20,6 +20,7 @@ from mig.messages.children import Origin, Process
 from mig.tasks import Tasks
 
 _CHUNK = 65536
+_DEPUTY_POLL_S = 0.01
 _RESCAN_S = 2.0
 """Seconds within which a keeper without ``rescan`` reports that the reverse deputy has continued."""
 _SENDER = struct.Struct("=iiI4xQ")
@@ -58,7 +59,7 @@ class Relay:
         """The signal that has stopped the part, or 0 while it runs."""
         self._is_stop_ordered = False
         """Whether a stop of the reverse deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
-        self._is_waking = False
+        self._is_waking = self._awaits_deputy = False
         self._is_continuing = False
         """Whether the stopped part was sent a SIGCONT, and has not reported its effect yet."""
         self._held_stops: dict[int, Origin | None] = {}
@@ -84,6 +85,9 @@ class Relay:
                     self._on_signal(a, _origin(packet), from_guest=bool(b))
                 elif op == b"G":
                     if 0 < a < signal.NSIG:
+                        if a in STOP_SIGNALS and self._is_group_stopped:  # it has discarded the monitor's pending SIGCONT
+                            self._is_group_stopped = False
+                            self._tasks.spawn(self._tell_group(int(signal.SIGCONT), _origin(packet)))
                         self._is_group_stopped &= a != signal.SIGCONT
                         await self._tasks.spawn(self._tell_group(a, _origin(packet)))
                 elif op == b"K":
@@ -173,8 +177,13 @@ class Relay:
             if not from_guest and (self._is_waking or self._is_deputy_stopped()):  # the part has not had it, and may be stopped
                 self._is_waking = False
                 self._tasks.spawn(self._order_stop())
-            if from_guest and self._last_scan is not None and self._last_scan.stopped and not self._rescan():
+            if from_guest and not self._rescan() and self._last_scan is not None and self._last_scan.stopped:
                 self._tasks.spawn(self._check_continued(self._last_scan, self._continues))
+        elif sig in STOP_SIGNALS and from_guest and self._is_stopped and self._rescan():  # it has discarded a pending SIGCONT
+            self._is_stopped = False
+            self._forward(signal.SIGCONT, origin)
+        elif sig in STOP_SIGNALS and self._is_stop_ordered:  # it may have discarded one that has ended or cancelled our order
+            self._tasks.spawn(self._order_stop())
         if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
             self._forward(sig, origin)
 
@@ -233,9 +242,19 @@ class Relay:
         await self._order_stop()
 
     async def _order_stop(self) -> None:
+        """Order the stop once the part's deputy has stopped. That never happens if the part's report has crossed a SIGCONT."""
         if self._stop_signal and not (self._is_stopped or self._is_continuing):
-            self._is_stop_ordered = True
-            await self._send(b"Z", self._stop_signal, self._continues)
+            if self._is_deputy_stopped():
+                self._is_stop_ordered = True
+                await self._send(b"Z", self._stop_signal, self._continues)
+            elif not self._awaits_deputy:
+                self._awaits_deputy = True
+                self._tasks.spawn(self._order_stop_later())
+
+    async def _order_stop_later(self) -> None:
+        await asyncio.sleep(_DEPUTY_POLL_S)
+        self._awaits_deputy = False
+        await self._order_stop()
 
     def resume(self, *, has_exited: bool = False) -> None:
         """Continue the reverse deputy, because the part has continued or exited, unless the parent has stopped it again since."""

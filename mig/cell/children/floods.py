@@ -25,6 +25,7 @@ class FloodFilter:
 
     def absorbs(self, m: wire.Map) -> bool:
         """Return whether ``m`` is to be dropped, because the same signal was delivered after ``m`` had arrived."""
+        m = m | {"serial": None}
         if self._waiting and m == self._last:
             self._waiting -= 1
             return True

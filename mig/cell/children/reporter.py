@@ -54,6 +54,8 @@ class ProcessReporter:
         self._init_end: socket.socket | None = None
         self.covered: set[int] = set()
         """See :class:`mig.messages.children.Covered`."""
+        self.serial = 0
+        """The last of home's serial numbers that has taken effect (:mod:`mig.agent.stop_reports`)."""
         self._facts, self._tasks = facts, tasks
         self._link: socket.socket | None = None
         self._offered: dict[int, PidRange] = {}
@@ -123,6 +125,10 @@ class ProcessReporter:
         """Have the next scan that begins report process ``pid``, even if it has not changed."""
         self._to_repeat.add(pid)
 
+    def note_serial(self, serial: int) -> None:
+        """Note that home's message with this serial number has taken effect."""
+        self.serial = serial
+
     # -- PID ranges ------------------------------------------------------------------------------------------------------------
 
     def _read_init(self) -> None:
@@ -168,7 +174,7 @@ class ProcessReporter:
             own, cursor = self.pid_range, self._cursor
             if own is None or is_held():
                 return False
-            members = guest.pids()
+            members, serial = guest.pids(), self.serial
             repeated, self._to_repeat = self._to_repeat, set()
             # most guests have no children: spare them the thread
             if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid}:
@@ -190,8 +196,9 @@ class ProcessReporter:
             if has_changed or self._overrun or position != self._sent_cursor:
                 changed = [p for p in now.values() if self._sent.get(p.pid) != p or p.pid in repeated]
                 overrun, self._overrun, self._sent, self._sent_cursor = self._overrun, False, now, position
-                for batch in _batches(changed):
-                    await tell(Processes(pids=list(now), changed=batch, first=cursor.first, highest=cursor.highest, overrun=overrun))
+                report = partial(Processes, pids=list(now), first=cursor.first, highest=cursor.highest, overrun=overrun)
+                for batch in (batches := _batches(changed)):
+                    await tell(report(changed=batch, serial=serial if batch is batches[-1] else -1))
             return has_changed or has_young
 
     def _delay(self, now: dict[int, Process], urgent: set[int]) -> dict[int, Process]:

@@ -53,7 +53,10 @@ def test_an_ordered_stop_that_outlasts_the_part_s_is_undone_and_not_forwarded() 
     async def run() -> None:
         ours, deputy = socket.socketpair(type=socket.SOCK_SEQPACKET)
         sent, woken = list[int](), list[None]()
-        relay = Relay(ours, {}, {}, lambda sig, _: sent.append(sig), lambda *_: asyncio.sleep(0), lambda: woken.append(None), ())
+        relay = Relay(
+            ours, {}, {}, lambda sig, _: sent.append(sig), lambda *_: asyncio.sleep(0), lambda: woken.append(None), (),
+            is_deputy_stopped=lambda: True,
+        )  # fmt: skip
         with ours, deputy:
             await relay.stop(signal.SIGTSTP)
             relay.resume()

@@ -20,3 +20,11 @@ def test_the_last_of_a_flood_is_delivered(sig: int, count: int, least: int, most
         floods = FloodFilter(ours)
         absorbed = [floods.absorbs(wire.unpack(ours.recv(len(packet)))) for _ in range(count)]
     assert least <= absorbed.count(False) <= most and not absorbed[-1]
+
+
+def test_serial_numbers_do_not_keep_sigconts_apart() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(bytes(1024))
+        floods = FloodFilter(ours)
+        assert [floods.absorbs(Signal(sig=int(signal.SIGCONT), serial=n).to_map()) for n in (1, 2)] == [False, True]
