@@ -43,6 +43,7 @@ class Fault(StrEnum):
     BEFORE_THAW = "before_thaw"  # destination, accepted, the copy still frozen
     AFTER_GO = "after_go"  # destination, running, not yet reported
     BEFORE_REPLACED = "before_replaced"  # source of a split, the part runs elsewhere, its originals are still frozen
+    BEFORE_REVERSE_DEPUTY = "before_reverse_deputy"  # source of a split, the originals of the part's descendants are killed
     BEFORE_PLACED = "before_placed"  # pager, all memory received but not all mapped; the source does not know yet
     MID_POSTCOPY = "mid_postcopy"  # pager (destination) or page source, half of the memory after the resume
 

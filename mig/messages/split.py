@@ -53,6 +53,17 @@ class AskPart(Message, op="part?", by="the guest's agent", answered=(Part,)):
     program: str
     """The path of the reverse deputy's program at home."""
     dry_run: bool = False
+    late_signals: bool | None = None
+    """Whether the agent passes on a :class:`LateSignal`."""
+
+
+@record(frozen=True, kw_only=True)
+class LateSignal(Message, op="late signal", by="the keeper"):
+    """The original of the part's descendant ``pid`` has received a signal after its dump."""
+
+    pid: int
+    sig: int
+    origin: Origin | None = None
 
 
 @record(frozen=True, kw_only=True)

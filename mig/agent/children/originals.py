@@ -10,6 +10,7 @@ import contextlib
 import logging
 import signal
 import threading
+from collections.abc import Iterable
 from pathlib import Path
 
 from mig import losses
@@ -28,11 +29,11 @@ _MOST = 1 << 16
 class Originals:
     """The frozen descendants of a process that has left home. All methods block.
 
-    ``tree``: the root and these descendants.
+    ``tree``: the root and these descendants. ``inner_pids``: their PIDs in their own namespace, if that is not ours.
     """
 
-    def __init__(self, tree: list[int]) -> None:
-        self._tree = tree
+    def __init__(self, tree: list[int], inner_pids: Iterable[int] = ()) -> None:
+        self._tree, self._inner_pids = tree, set(inner_pids) or set(tree)
         self._living = {pid for pid in tree[1:] if procfs.state(pid) is not None}
         self._lock = threading.Lock()
 
@@ -61,7 +62,7 @@ class Originals:
                     if not procfs.is_dying(pid):  # else the next pass reports its death
                         self._living.discard(pid)
                         losses.report(f"signals for its process {pid} were lost during its move ({e})")
-        return [m for m in found if m.sender not in self._tree]  # a parent-death signal, as the conversion ends the root's threads
+        return [m for m in found if m.sender not in self._inner_pids]  # a parent-death signal, as the conversion ends the root's threads
 
     def close(self) -> None:
         """Report nothing more: they are about to be killed by us."""

@@ -193,7 +193,7 @@ class Parts:
             if self._asked is k:
                 await wait_for(self._next_report(), timeouts.AGENT())
             self._asked = k
-            await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run))
+            await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run, late_signals=True))
             answer = await wait_for(self._next_report(), timeouts.AGENT())
         except TimeoutError:
             raise CannotMove(what, reasons=[f"{g.row.where} does not respond, or runs an older version"], hint=whole) from None
@@ -253,6 +253,9 @@ class Parts:
                     g.tasks.spawn(self._send_held())
                 case split.SyncPart():
                     g.tasks.spawn(self._sync(s))
+                case split.LateSignal(pid=pid, sig=sig, origin=origin):
+                    if pid in s.tree and 0 < sig < signal.NSIG:
+                        await s.tell(ChildSignal(pid=pid, sig=sig, origin=checked(origin, g.facts.uid)))
                 case _:
                     await s.tell(report)
 
@@ -310,7 +313,7 @@ class Parts:
             self._asked = None
         if self._reports is None or k is not self._keepers.current:
             return False
-        about_move = (split.HoldPart, split.SyncPart, home.Progress, home.Doubt, home.Moved) if self._split is not None else ()
+        about_move = (split.HoldPart, split.SyncPart, split.LateSignal, home.Progress, home.Doubt, home.Moved) if self._split else ()
         if (report := read(m, split.Part, *about_move)) is not None:
             self._reports.put_nowait(report)
         return report is not None

@@ -19,6 +19,7 @@ from mig import wire
 from mig.agent.move.home_source import leave
 from mig.cell.host_source import HostSource
 from mig.cell.resources.services import Connect
+from mig.cell.split.descendants import DescendantSignals
 from mig.cell.split.survey import Survey
 from mig.cell.write_back import write_back
 from mig.cpu.features import Abilities
@@ -35,7 +36,7 @@ from mig.kernel import pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.modes import WORTH_PRECOPY
 from mig.messages import home
-from mig.messages.split import HoldPart, SyncPart
+from mig.messages.split import HoldPart, LateSignal, SyncPart
 from mig.migration import robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
@@ -63,6 +64,8 @@ class SplitSource(HostSource):
         self._survey, self._connect = survey, connect
         self.facts, self.pid, self.group = survey.facts, survey.here, Cgroup(self.group.path / _GROUP)
         self._cut = Cut()
+        self._dumped_pids: dict[int, int] = {}
+        """The PID in the cell of each dumped process, by its host PID."""
         self._offsets: dict[int, tuple[int, int, int]] = {}
         """Host PID, descriptor and position of each shared file, by its index in the part's facts."""
         self._converter: Helper | None = None
@@ -87,8 +90,8 @@ class SplitSource(HostSource):
         return {pid: abilities for pid, abilities in super().uses().items() if pid in inside}
 
     def late_signals(self) -> list[tuple[int, int]]:
-        """Return those of the descendants. The root's stay with its original, and go the reverse deputy's way."""
-        return [(pid, sig) for pid, sig in super().late_signals() if pid != self.facts.pid]
+        """Return those of the descendants if home is older. Otherwise they go through home, as the root's do by its reverse deputy."""
+        return [] if self._survey.home_takes_signals else [(pid, sig) for pid, sig in super().late_signals() if pid != self.facts.pid]
 
     def _numbers(self) -> dict[int, int]:
         tree = set(procfs.tree(self.pid))
@@ -180,7 +183,8 @@ class SplitSource(HostSource):
         await asyncio.to_thread(self._mark_offsets)
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
-        self.signals.read({self.pid: self.facts.pid}, partial(images.pending_signals, self.img), partial(images.will_stop, self.img))
+        self._dumped_pids = self._numbers()
+        self.signals.read(self._dumped_pids, partial(images.pending_signals, self.img), partial(images.will_stop, self.img))
 
     def _mark_offsets(self) -> None:
         with contextlib.ExitStack() as copies:
@@ -202,6 +206,7 @@ class SplitSource(HostSource):
             await SourceBase.settled(self, outcome)
 
     async def _replace(self) -> None:
+        late = DescendantSignals(self.pid, self._dumped_pids)
         try:
             await reach(Fault.BEFORE_REPLACED)
             await robust_locks.disown(self.group.procs(), self.carrier)
@@ -209,15 +214,23 @@ class SplitSource(HostSource):
             descendants = set(self._numbers().values()) - {self.facts.pid}
             self.keeper.children.split_off |= descendants
             self.keeper.tracers.on_split(descendants)
+            signals = await asyncio.to_thread(late.take, self.group.path.parent)
             for pid in set(self.group.procs()) - {self.pid}:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+            await reach(Fault.BEFORE_REVERSE_DEPUTY)
             await self._convert()
+            if late.may_have_missed() or (signals and not self._survey.home_takes_signals):
+                what = f"a signal may have missed a descendant of its process {self.facts.pid} at the end of a split"
+                self.guest.warnings.append(f"{what}; if that still runs, send it again")
         except BaseException:
             await asyncio.to_thread(self.group.kill)  # the originals must never run again
             raise
         finally:
+            late.close()
             self._leave_group()
+        for m in signals if self._survey.home_takes_signals else ():  # only now: a dying cell's SIGKILL is not meant for the part
+            await self.keeper.tell_agent(LateSignal(pid=m.pid, sig=m.sig, origin=m.origin))
 
     async def _convert(self) -> None:
         assert self._converter is not None and self._link is not None

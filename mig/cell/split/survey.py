@@ -31,6 +31,7 @@ class Survey:
 
     def __init__(self, keeper: Host, asked: AskPart) -> None:
         self.keeper, self.pid, self.program = keeper, asked.pid, asked.program
+        self.home_takes_signals = bool(asked.late_signals)
         self.here = next((p for p, inner in keeper.guest.numbers().items() if inner == asked.pid), 0)
         """The host PID of the subtree's root."""
         if self.here in (0, keeper.guest.pid):
