@@ -479,6 +479,7 @@ class HostSource(SourceBase):
             await self.dump(self.facts.pid, self.prepared.cell.freezer)
         if self.keeper.positions is not None and self.facts.shared_files:
             await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets)
+        await self.keeper.tracers.size_limits.check()
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 

@@ -201,6 +201,7 @@ class RunningKeeper(DestinationKeeper):
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await self._wait_for_write_back()
+            await self.tracers.size_limits.check()
             if self.tracers.watches is not None:
                 await self.tracers.watches.finish()
             if left := self.ipc.created():
@@ -281,6 +282,7 @@ class RunningKeeper(DestinationKeeper):
         await self.proxies.sync()
         await self.children.flush()
         await self.relatives.flush()
+        await self.tracers.size_limits.check()
         await self.send_warnings()
         await self.tell_agent(home.RootExit(status=status))
 

@@ -263,9 +263,14 @@ def oom_score_adj(pid: int) -> int:
 
 
 def may_have_all_addresses(pid: int) -> bool:
-    """Return whether the process has no RLIMIT_AS (``ulimit -v``). This reads /proc, because prlimit(2) works only for the same user."""
-    (line,) = (line for line in _read(pid, "limits").splitlines() if line.startswith(b"Max address space"))
-    return line.split()[3] == b"unlimited"
+    """Return whether the process has no RLIMIT_AS (``ulimit -v``)."""
+    return soft_limit(pid, "address space") is None
+
+
+def soft_limit(pid: int, name: str) -> int | None:
+    """Return the process's limit "Max ``name``", or None. This reads /proc, because prlimit(2) works only for the same user."""
+    value = _read(pid, "limits").partition(f"Max {name}".encode())[2].lstrip().partition(b" ")[0]
+    return int(value) if value.isdigit() else None
 
 
 def _has_threads(pid: int) -> bool:

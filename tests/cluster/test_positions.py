@@ -115,3 +115,13 @@ def test_an_append_moves_the_shared_position_to_the_end(lab: Any) -> None:
         assert p.there("os.write(FD, b'g'), os.lseek(FD, 0, os.SEEK_SET), os.read(FD, 9)")[2] == b"abcdefg"
         p.end()
         assert p.here("os.lseek(FD, 0, os.SEEK_CUR)") == 7 and file_text(lab, path) == "abcdefg"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("redirection", "size"), [(">", 2000), (">>", 2000), (">", 100)])
+def test_a_write_past_the_file_size_limit_is_reported(lab: Any, redirection: str, size: int) -> None:
+    """The host's kernel checks its own offset, which lacks the other writer's bytes."""
+    guest = "mosrun -N n2 sh -c 'ulimit -f 2; echo a >&3; echo; read x; echo b >&3'"
+    script = f"coproc {guest}; read <&$COPROC; head -c {size} /dev/zero >&3; echo >&${{COPROC[1]}}; wait"
+    said = lab.run("n1", f"f=$(mktemp); exec 3{redirection}$f; {script}; rm $f", 1000, check=True)
+    assert ("limit of 1024 bytes (ulimit -f)" in said.stderr) == (size > 1024), said.stderr

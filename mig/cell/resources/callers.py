@@ -110,6 +110,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return pid == os.getpid() and m.what == AT_POSITION and _uses_position(await _call(m.tid), m.tid, m.ino)
     if m.what == MUST_NOT_ENTER:
         return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
+    if m.what in (STALE_OFFSET, STALE_END):
+        tracers.size_limits.watch(pid, m.ino)
     if m.what == STALE_OFFSET:
         await asyncio.to_thread(tracers.stale_offsets.watch, m.tid, m.ino)
         return False

@@ -15,6 +15,7 @@ from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.homefs import ioctls
@@ -32,6 +33,7 @@ class Tracers:
         self._calls = CallWarnings(node)
         self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
+        self.size_limits = SizeLimits(self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: DeathSignals | None = None
@@ -100,12 +102,12 @@ class Tracers:
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
         seeks = map(ioctls.describe_missed_seek, self.stale_offsets.take())
-        return [*self._calls.take(), *seeks, *self.stale_appends.take(), *self.parent_exit.take()]
+        return [*self._calls.take(), *seeks, *self.stale_appends.take(), *self.size_limits.take(), *self.parent_exit.take()]
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
-        for tracer in (self._calls, *optional, self.parent_exit, self.cpu_clocks, self.stale_offsets):
+        for tracer in (self._calls, *optional, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits):
             if tracer is not None:
                 tracer.close()
