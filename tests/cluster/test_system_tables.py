@@ -21,8 +21,9 @@ def test_routes_and_mac_address_are_those_of_home(lab: Any) -> None:
     assert (said.stdout, said.stderr) == (lab.run("n1", command, 1000, check=True).stdout, "")
 
 
-def test_a_look_at_the_routing_rules_of_the_cell_is_reported(lab: Any) -> None:
-    assert "interfaces or routes on n2" in lab.run("n1", "mosrun -N n2 ip route get 127.0.0.1", 1000, check=True).stderr
+@pytest.mark.parametrize("command", ["ip route get 127.0.0.1", "cat /proc/net/ipv6_route", "cat /proc/self/net/arp"])
+def test_a_look_at_the_cell_s_own_tables_is_reported(lab: Any, command: str) -> None:
+    assert "interfaces or routes on n2" in lab.run("n1", f"mosrun -N n2 {command}", 1000, check=True).stderr
 
 
 def test_so_is_a_list_of_routes_if_home_has_a_second_interface(lab: Any) -> None:

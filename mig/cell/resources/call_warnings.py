@@ -34,9 +34,15 @@ _NOT_PARASITE = {"open": ' && (flags != 0 || filename.ustring != "/proc")'}
 """Omits the open of /proc by CRIU's parasite, which runs in the guest during each dump."""
 _SOCKET_TABLES = [f"/proc*/net/{name}" for name in ("tcp", "tcp6", "udp", "udp6", "unix")]
 _SOCK_DIAG = f"family == {socket.AF_NETLINK:d} && protocol == 4"
-_OWN_TABLES = 'filename.ustring == "/proc/net/arp" || (comm == "ip" && filename.ustring ~ "*/rt_tables")'
-"""The opens for tables that are never home's. ip(8) reads the names of routing tables only for a rule or a route outside the main one."""
-_COPIED_TABLES = 'filename.ustring == "/proc/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
+_OWN_TABLES = (
+    '(filename.ustring ~ "/proc/*" && (filename.ustring ~ "*/net/arp" || (filename.ustring ~ "*/net/ipv6_route" && comm != "java")))'
+    ' || (comm == "ip" && filename.ustring ~ "*/rt_tables")'
+)
+"""The opens for tables that are never home's. ip(8) reads the names of routing tables only for a rule or a route outside the main one.
+
+Older JVMs read the IPv6 routes by themselves, to find the scope of link-local addresses.
+"""
+_COPIED_TABLES = 'filename.ustring ~ "/proc*/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
 _INTERFACE_OPTIONS = {socket.SOL_SOCKET: (25, 62), socket.IPPROTO_IP: (35, 42, 46), socket.IPPROTO_IPV6: (20, 42, 46)}
 """``SO_BINDTODEVICE``, ``SO_BINDTOIFINDEX``, and the options that can join a multicast group by an interface's index."""
 

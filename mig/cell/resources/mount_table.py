@@ -31,13 +31,10 @@ _RUNTIME = f"({_path('/proc/*')} && {_path('*/cgroup', '*/cgroups', '*/cpuset')}
 def _reads() -> str:
     """Return the filter for the opens of a mount table.
 
-    Libraries open /proc/mounts with ``O_CLOEXEC`` to find a kernel file system, libselinux in every ls(1) if the kernel has SELinux. So
-    such an open counts only in an interpreter, which sets that flag for all files.
+    If the kernel has SELinux, libselinux opens /proc/mounts with ``O_CLOEXEC`` in every ls(1), so such an open does not count there.
     """
-    is_own = f"!(flags & {os.O_CLOEXEC})"
-    if b"selinuxfs" not in procfs.read("/proc/filesystems"):
-        is_own += f" || {_any_of('comm', 'python*', 'perl*', 'ruby*', 'node', '*.py', '*.pl', '*.rb')}"
-    in_proc = f"{_path('*/mountinfo', '/proc/*/mounts')} || ({_path('/proc/mounts')} && ({is_own}))"
+    not_selinux = f" && !(flags & {os.O_CLOEXEC})" if b"selinuxfs" in procfs.read("/proc/filesystems") else ""
+    in_proc = f"{_path('*/mountinfo', '/proc/*/mounts')} || ({_path('/proc/mounts')}{not_selinux})"
     tools = _any_of("comm", "findmnt", "mountpoint")  # they may use statmount(2) instead
     return f"(({_path('/proc/*')} && ({in_proc})) || {_path('/etc/mtab')} || {tools}) && {NOT_CRIU}"
 

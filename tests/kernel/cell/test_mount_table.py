@@ -37,3 +37,10 @@ def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
     script = ": < /proc/mounts; read line"
     with contextlib.closing(MountTableReads(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
         until(reads.read, what="its read is detected")
+
+
+def test_setmntent_is_detected_unless_libselinux_opens_the_table_alike(group: Path) -> None:
+    code = "import ctypes; c = ctypes.CDLL(None); c.prctl(15, b'a.out'); c.setmntent(b'/proc/mounts', b'r')"
+    with contextlib.closing(MountTableReads(group)) as reads:
+        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        assert reads.read() == ("selinuxfs" not in Path("/proc/filesystems").read_text())
