@@ -1,10 +1,13 @@
 """A process whose main thread has exited, or that has a very long path open, works as a guest and counts as a user of files at home."""
 
 import shlex
+import signal
 
 import pytest
 
-from tests.support.lab.helpers import GUESTS
+from tests.support.lab import logins
+from tests.support.lab.desktop import row
+from tests.support.lab.helpers import GUESTS, wait_text
 
 USER, AT = 1000, "/var/tmp/unusual"
 pytestmark = pytest.mark.thorough
@@ -81,3 +84,18 @@ def test_a_named_pipe_and_a_link_are_made_below_a_long_path(run):
     code = "os.chdir(directory); os.mkfifo('pipe'); os.symlink('.', 'link'); print(Path('link/pipe').is_fifo())"
     done = run(f"mosrun -N n2 {unusual('deep', code)}")
     assert (done.stdout, done.stderr) == ("True\n", "")
+
+
+def test_a_guest_without_its_main_thread_is_frozen_during_a_login(own_lab):
+    lab = own_lab("--set", "leave_on=login", "--set", "rejoin_after=0s", "--set", "auto=none", nodes=2)
+    logins.prepare(lab, "n2")
+    code = "print(os.getpid(), flush=True)\nwhile not os.path.exists('/tmp/go'): time.sleep(0.05)\nos._exit(7)"
+    lab.spawn("n1", f"mosrun -N n2 {unusual('leaderless', code)} > /tmp/pid; echo $? > /tmp/status", USER)
+    pid = int(wait_text(lab, "/tmp/pid"))
+    visitor = lab.spawn("n2", ["su", "-", "ann", "-c", "sleep 600"], 0)
+    (frozen,) = lab.wait_for(lambda: logins.pool(lab, "n2")["frozen"], "it is frozen")
+    assert frozen["pid"] == pid and "the main thread of" in frozen["reasons"][0], frozen
+    lab.path("n1", "/tmp/go").touch()
+    lab.wait_for(lambda: row(lab, pid)["state"] == "frozen", "home knows")
+    lab.signal("n2", visitor, signal.SIGKILL)
+    assert wait_text(lab, "/tmp/status") == "7\n"
