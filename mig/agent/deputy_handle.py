@@ -94,6 +94,8 @@ class DeputyHandle:
             for fd in [*(fd for fd, _ in fifos.named(self.pid)), *sockets.descriptors(self.pid)]:
                 self._deputy.close_descriptor(fd)  # the agent has them, until the guest is at home again
             source.leave_group()
+            if self._early_stop:
+                self._deputy.stop(self._early_stop)
         except (MigError, OSError) as e:
             if procfs.state(self.pid) in (None, "Z"):
                 self.on_death()

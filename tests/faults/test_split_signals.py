@@ -10,7 +10,8 @@ import pytest
 
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import migrate
-from tests.support.lab.split import child, parent
+from tests.support.lab.split import child, parent, pid_on, state_on
+from tests.support.lab.stalls import row
 
 pytestmark = pytest.mark.thorough
 TREE = "os.setpgid(0, 0); signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN]); pids = [start() for _ in range(3)]"
@@ -50,3 +51,17 @@ def test_one_that_comes_after_the_originals_have_been_killed_is_reported(lab: An
         s.do(f"os.killpg({root}, signal.SIGKILL)")
         assert s.ask(f"wait({root})") == "status -9" and s.end() == 0
         assert "may have missed" in s.last_words()
+
+
+def test_a_part_stops_before_its_agent_has_its_deputy(lab: Any, faults: Faults) -> None:
+    with parent(lab) as s, ThreadPoolExecutor() as pool:
+        root = child(lab, s)
+        faults.set("n2", "before_replaced", "hang")
+        move = pool.submit(migrate, lab, root, "n3")
+        faults.wait("n2", "before_replaced")
+        lab.signal("n3", pid_on(lab, "n3", root), signal.SIGSTOP)
+        lab.wait_for(lambda: row(lab, "n3", root)["state"] == "stopped", "its keeper has reported the stop")
+        faults.clear("n2", "before_replaced")
+        move.result()
+        assert s.ask(f"wait({root}, os.WUNTRACED)") == "stopped by SIGSTOP" and state_on(lab, "n1", root) == "T"
+        assert s.ask(f"os.kill({root}, signal.SIGKILL) or wait({root})") == "status -9" and s.end() == 0

@@ -14,6 +14,7 @@ from tests.faults.conftest import Background, Faults
 from tests.support.lab.desktop import configure, expel_from_n2
 from tests.support.lab.helpers import migrate, servant, wait_text
 from tests.support.lab.split import child, parent, pid_on, state_on, wait_until_listed
+from tests.support.lab.stalls import row, stalled
 from tests.support.waiting import first
 
 USER = 1000
@@ -198,4 +199,20 @@ def test_a_stored_guest_keeps_a_signal_for_its_original(own_lab):
             lab.wait_for(lambda count=count: lab.events("n1", kind="move", outcome="arrived", was="stored")[count:], "it is back")
             both = ("n1", s.pid), ("n2", pid_on(lab, "n2", s.pid))
             lab.wait_for(lambda both=both, state=state: all(state_on(lab, *p) == state for p in both), f"it has got {sig.name}")
+        assert s.ask("1") == 1 and s.end() == 0
+
+
+@pytest.mark.thorough
+def test_a_guest_stops_before_it_has_its_deputy(lab, faults):
+    with servant(lab) as s, ThreadPoolExecutor() as pool:
+        faults.set("n1", "after_commit", "hang")
+        move = pool.submit(migrate, lab, s.pid, "n2", mode="full")
+        faults.wait("n1", "after_commit")
+        with stalled(lab, "n1", int(lab.run("n1", "pgrep -nx mig-convert").stdout)):
+            faults.clear("n1", "after_commit")
+            lab.signal("n2", pid_on(lab, "n2", s.pid), signal.SIGSTOP)
+            lab.wait_for(lambda: row(lab, "n2", s.pid)["state"] == "stopped", "its keeper has reported the stop")
+        move.result()
+        lab.wait_for(lambda: state_on(lab, "n1", s.pid) == "T", "its deputy follows")
+        lab.signal("n1", s.pid, signal.SIGCONT)
         assert s.ask("1") == 1 and s.end() == 0

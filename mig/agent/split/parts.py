@@ -58,6 +58,11 @@ class _Split:
         self.news: asyncio.Queue[Message | None] = asyncio.Queue()
         """The messages of the child's agent; None once it is gone."""
         self.wants_death_signal = asyncio.Event()
+        self.early_stop = 0
+        """The signal that has stopped the part before its reverse deputy was there."""
+
+    def note_early(self, m: Message) -> None:
+        self.early_stop = m.sig if isinstance(m, home.Stopped) else 0
 
     async def tell(self, m: Message) -> None:
         with contextlib.suppress(OSError):  # listen() notices
@@ -236,8 +241,11 @@ class Parts:
 
     async def _watch_agent(self, s: _Split) -> None:
         """Pass the answer of the child's agent on to the keeper, and cancel the split if that agent exits."""
-        while await s.news.get() is not None:
-            self._keepers.send(home.Expired(misnamed=await self._misnamed()))
+        while (m := await s.news.get()) is not None:
+            if isinstance(m, home.Expired):
+                self._keepers.send(home.Expired(misnamed=await self._misnamed()))
+            else:
+                s.note_early(m)
         s.news.put_nowait(None)
         self._keepers.send(split.CancelSplit())
 
@@ -392,6 +400,8 @@ class Parts:
 
     async def _repeat(self, s: _Split, relay: Relay) -> None:
         """Repeat the part's stops and its exit in the parent's cell."""
+        if s.early_stop:
+            await relay.stop(s.early_stop)
         while (m := await s.news.get()) is not None and not isinstance(m, split.Ended):
             if isinstance(m, home.Stopped):
                 await relay.stop(m.sig)
