@@ -32,7 +32,8 @@ OTHERS = {
     ),
     "close writes back": ([(JOB, f"exec 3>a; echo 1 >&3; cat {nfs.EXPORTED}/$CASE/a")], "1"),
     "full disk": (
-        [(OTHER, "fallocate -l 1G fill 2>&-"), (JOB, "dd if=/dev/zero of=a bs=99k count=1 2>&-; echo $?"), (OTHER, "rm fill")], "1",
+        [(OTHER, "fallocate -l 1G fill 2>&-"), (JOB, "dd if=/dev/zero of=a bs=99k count=1 status=none; echo $?"), (OTHER, "rm fill")],
+        "dd: closing output file 'a': No space left on device 1",
     ),
 }  # fmt: skip
 _PICTURE = "find . -printf '%p %y %m %l\\n' | sort; cat a d/*"
