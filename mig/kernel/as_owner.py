@@ -1,0 +1,42 @@
+"""Reach a job's files on NFS with root_squash, where root is nobody. ``mig/criu/as_owner.c`` does the same for CRIU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+from mig.kernel import procfs, syscalls
+from mig.model import ProcessFacts
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Owner = syscalls.FileIds | int | None
+"""A user's credentials, the PID of a process that has them, or None if there is no single user."""
+
+
+def of(facts: ProcessFacts) -> syscalls.FileIds | None:
+    """Return the credentials of a tree, if all its processes have the same."""
+    return None if facts.groups is None else (facts.uid, facts.gid, tuple(facts.groups))
+
+
+def if_denied(owner: Owner, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Make a call on a file, and repeat it as ``owner`` if it is denied. Raises ``ProcessLookupError`` if that process has exited."""
+    try:
+        return call(*args, **kwargs)
+    except PermissionError:
+        if owner is None:
+            raise
+    ids = _of_process(owner) if isinstance(owner, int) else owner
+
+    def again() -> T:
+        with syscalls.with_file_ids(ids):
+            return call(*args, **kwargs)
+
+    with ThreadPoolExecutor(1) as pool:  # a change of credentials clears the thread's parent-death signal
+        return pool.submit(again).result()
+
+
+def _of_process(pid: int) -> syscalls.FileIds:
+    status = procfs.status(pid)
+    return status.uids[3], status.gids[3], tuple(status.groups)
