@@ -19,6 +19,7 @@ from mig.homefs.locks.handover import GuestLocks, Holder
 from mig.homefs.locks.ranges import WHOLE, conflict, put, without, would_deadlock
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
+from mig.kernel import as_owner
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock, in_turn, may_read
 
@@ -286,7 +287,7 @@ class RecordLocks:
 
     def _open(self, node: int, access: int) -> int:
         """Open a private description for a lock owner.  Write locks need ``access`` to include writing."""
-        return os.open(self._nodes.path(node), access | os.O_CLOEXEC)
+        return as_owner.if_denied(self._nodes.get(node).opener, os.open, self._nodes.path(node), access | os.O_CLOEXEC)
 
     def _change_description(self, o: LockOwner) -> None:
         """Move the owner's locks to a read-write description, because its current one does not allow the requested kind of lock."""
