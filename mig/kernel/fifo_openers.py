@@ -7,7 +7,7 @@ import ctypes
 import os
 from collections.abc import Iterator
 
-from mig.kernel import libc, mounts, procfs, syscalls
+from mig.kernel import as_owner, libc, mounts, procfs, syscalls
 
 _WAITS_IN = {b"wait_for_partner", b"fifo_open", b"0"}
 """The values of /proc/PID/wchan for such a thread: the first function may be inlined, and a kernel without symbols shows 0."""
@@ -38,10 +38,10 @@ def _opening(pid: int, tid: int) -> tuple[int, int] | None:
     directory, address = call.args[:2] if call.nr in (_OPENAT, _OPENAT2) else (libc.AT_FDCWD, call.args[0])
     directory, path = ctypes.c_int(directory).value, _string(tid, address)
     if not path.startswith("/"):
-        return libc.identity(f"/proc/{tid}/{'cwd' if directory == libc.AT_FDCWD else f'fd/{directory}'}/{path}")
+        return as_owner.if_denied(tid, libc.identity, f"/proc/{tid}/{'cwd' if directory == libc.AT_FDCWD else f'fd/{directory}'}/{path}")
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, root := os.open(f"/proc/{tid}/root", os.O_PATH | os.O_CLOEXEC))
-        stack.callback(os.close, fd := syscalls.open_in_root(root, path, os.O_PATH | os.O_CLOEXEC))
+        stack.callback(os.close, fd := as_owner.if_denied(tid, syscalls.open_in_root, root, path, os.O_PATH | os.O_CLOEXEC))
         return libc.identity(f"/proc/self/fd/{fd}")
 
 

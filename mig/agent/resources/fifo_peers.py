@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from mig import standby
 from mig.homefs.guest import Key
-from mig.kernel import fanotify, fifo_openers, inotify, libc, openers, procfs
+from mig.kernel import as_owner, fanotify, fifo_openers, inotify, libc, openers, procfs
 from mig.process_names import NAMES
 from mig.tasks import Tasks, lasting, wait_for
 
@@ -39,10 +39,10 @@ class _Pipe:
     def path(self) -> str:
         return os.readlink(f"/proc/self/fd/{self.fd}")
 
-    def watch_readers(self) -> None:
+    def watch_readers(self, owner: as_owner.Owner) -> None:
         """Start reporting closes by :meth:`had_reader`. Raises ``OSError``."""
         self.readers = fanotify.ChangeWatcher()
-        self.readers.add(f"/proc/self/fd/{self.fd}", inotify.IN_CLOSE_NOWRITE, is_directory=False)
+        as_owner.if_denied(owner, self.readers.add, f"/proc/self/fd/{self.fd}", inotify.IN_CLOSE_NOWRITE, is_directory=False)
 
     def had_reader(self) -> bool:
         """Return whether a process other than a guest's helper has closed the pipe, not open for writing, since the last call."""
@@ -66,7 +66,7 @@ class FifoPeers:
 
     ``is_away`` tells whether the guest runs on a host, or returns None while it moves. ``is_held`` tells whether the agent has a pipe
     open. ``on_open`` and ``on_loss`` get the path of a pipe that a program at home uses, or has closed; the latter also
-    whether it had it open for writing.
+    whether it had it open for writing. ``owner`` returns the guest's credentials.
     """
 
     def __init__(
@@ -75,7 +75,9 @@ class FifoPeers:
         is_held: Callable[[Key], bool],
         on_open: Callable[[str], None],
         on_loss: Callable[[str, bool], None],
+        owner: Callable[[], as_owner.Owner] = lambda: None,
     ) -> None:
+        self._owner = owner
         self._is_away, self._is_held, self._on_open, self._on_loss = is_away, is_held, on_open, on_loss
         self._pipes: dict[Key, _Pipe] = {}
         self._watcher: inotify.Watcher | None = None
@@ -87,7 +89,7 @@ class FifoPeers:
         """Monitor the pipe ``key``, which one of ``names`` leads to unless it has been removed."""
         for name in names:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                fd = os.open(name, os.O_PATH | os.O_CLOEXEC)
+                fd = as_owner.if_denied(self._owner(), os.open, name, os.O_PATH | os.O_CLOEXEC)
                 if key not in self._pipes and libc.identity(f"/proc/self/fd/{fd}") == key:
                     self._pipes[key] = _Pipe(fd)
                 else:
@@ -132,9 +134,10 @@ class FifoPeers:
             for key, p in self._pipes.items():
                 if p.watch < 0 and not self._is_held(key):
                     self._may_be_open = True
-                    p.watch = self._watcher.add(f"/proc/self/fd/{p.fd}", inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | _READER_CLOSED)
+                    mask = inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | _READER_CLOSED
+                    p.watch = as_owner.if_denied(self._owner(), self._watcher.add, f"/proc/self/fd/{p.fd}", mask)
                     if not _READER_CLOSED:
-                        p.watch_readers()
+                        p.watch_readers(self._owner())
         except OSError as e:
             log.warning("named pipes cannot be watched, so they are only polled: %s", e)
             self._may_be_open = True

@@ -14,7 +14,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from mig.kernel import inotify
+from mig.kernel import as_owner, inotify
 from mig.kernel.ready import readable
 from mig.tasks import Tasks
 
@@ -31,9 +31,9 @@ class _Pipe:
 class NamedPipes:
     """The FIFOs held open for one guest; none while it is at home."""
 
-    def __init__(self, on_open: Callable[[str], None] = lambda path: None) -> None:
+    def __init__(self, on_open: Callable[[str], None] = lambda path: None, owner: Callable[[], as_owner.Owner] = lambda: None) -> None:
         """``on_open`` is called with the path of a pipe that a program at home has opened while the guest is away."""
-        self._on_open = on_open
+        self._on_open, self._owner = on_open, owner
         self._watcher: inotify.Watcher | None = None
         self._watched: dict[int, int] = {}  # our descriptor, by inotify watch
         self._held: dict[tuple[int, int], _Pipe] = {}
@@ -47,7 +47,7 @@ class NamedPipes:
         for pid in pids:
             for fd, st in named(pid):
                 if (st.st_dev, st.st_ino) not in self._held:
-                    copy = os.open(f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+                    copy = as_owner.if_denied(self._owner(), os.open, f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
                     self._held[st.st_dev, st.st_ino] = _Pipe(copy)
 
     def take(self, unread: Mapping[int, int]) -> None:
@@ -97,7 +97,8 @@ class NamedPipes:
             return
         self._watcher = inotify.Watcher()
         mask = inotify.IN_OPEN | inotify.IN_MODIFY  # a writer may have opened it during the move
-        self._watched = {self._watcher.add(f"/proc/self/fd/{p.fd}", mask): p.fd for p in self._held.values()}
+        owner, add = self._owner(), self._watcher.add
+        self._watched = {as_owner.if_denied(owner, add, f"/proc/self/fd/{p.fd}", mask): p.fd for p in self._held.values()}
         asyncio.get_running_loop().add_reader(self._watcher.fd, self._report_opens, self._watcher)
 
     def _report_opens(self, watcher: inotify.Watcher) -> None:

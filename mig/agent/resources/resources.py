@@ -26,7 +26,7 @@ from mig.agent.resources.name_claims import NameClaims
 from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
-from mig.kernel import clocks, ipc, mount_api, procfs
+from mig.kernel import as_owner, clocks, ipc, mount_api, procfs
 from mig.messages import file_server as f
 from mig.messages import home, semaphores
 from mig.messages.message import read
@@ -49,8 +49,8 @@ class Resources:
         self.externals, self.conflicts, self.network = externals, conflicts, network
         self._originals: list[f.Original] = []  # in the move that is under way
         self._databases: list[str] = []  # with connections from a host, as of the last dump
-        self.pipes = NamedPipes(self._pipe_opened)
-        self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed)
+        self.pipes = NamedPipes(self._pipe_opened, self._owner)
+        self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed, self._owner)
         self._closed_locks = ClosedLocks(conflicts.ask_closed, self._helpers)
         self.names = NameClaims()
         self.root = ""
@@ -144,6 +144,9 @@ class Resources:
             )
             await self._configure_server()
         await self._share(leaving)
+
+    def _owner(self) -> as_owner.Owner:
+        return as_owner.of(self._guest.facts)
 
     @property
     def _is_plain(self) -> bool:
