@@ -55,7 +55,7 @@ from mig.faults import Fault, reach
 from mig.homefs import ioctls
 from mig.homefs.client import mount
 from mig.homefs.protocol import MOUNT_ID_SIZE
-from mig.kernel import libc, priority, procfs, robust
+from mig.kernel import as_owner, libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
 from mig.messages import home, pager
 from mig.messages.message import read
@@ -446,7 +446,7 @@ class DestinationKeeper(KeeperBase):
         img = str(self.work / "img")
         if self.mode != "home" or not images.locks(img):
             return HomeLocks()
-        return HomeLocks(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks)
+        return HomeLocks(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks, as_owner.of(self.facts))
 
     async def _fill(self) -> wire.Map:
         """Fetch all memory while the copy waits at the barrier. Return the source's next message, which may cut the fetch short."""

@@ -23,7 +23,7 @@ from mig.deputy.release_locks import OwnLocks
 from mig.deputy.remote_syscalls import injecting
 from mig.errors import MigError
 from mig.homefs.locks import handover
-from mig.kernel import filelocks, libc, procfs
+from mig.kernel import as_owner, filelocks, libc, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import pass_flock
@@ -50,19 +50,19 @@ class LockTransfer:
 class HomeLocks:
     """The locks that one returning guest takes over from the file server. Empty if created without arguments."""
 
-    def __init__(self, img: str = "", rows: Collection[HeldLock] = ()) -> None:
+    def __init__(self, img: str = "", rows: Collection[HeldLock] = (), owner: as_owner.Owner = None) -> None:
         """Match the file server's locks ``rows`` with those in the images ``img``, and remove them there so that CRIU skips them."""
         self._transfers: list[LockTransfer] = []
         self.lost: list[str] = []
         """A sentence for each lock whose handover failed."""
         if rows := [r for r in rows if "at" in r]:  # an older agent has let go of them
-            self._match(img, list(rows))
+            self._match(img, list(rows), owner)
 
-    def _match(self, img: str, rows: list[HeldLock]) -> None:
+    def _match(self, img: str, rows: list[HeldLock], owner: as_owner.Owner) -> None:
         files, left = opened_paths.descriptors(img), list[images.Lock]()
         for e in images.locks(img):
             file = files.get((e.pid, e.fd))
-            row = next((r for r in rows if file is not None and _same(r, e, file.name)), None)
+            row = next((r for r in rows if file is not None and _same(r, e, file.name, owner)), None)
             if row is None:
                 left.append(e)
                 continue
@@ -195,9 +195,9 @@ def _wait_for(p: LockTransfer, take: Callable[[], None]) -> None:
         time.sleep(POLL_S)
 
 
-def _same(row: HeldLock, e: images.Lock, path: str) -> bool:
+def _same(row: HeldLock, e: images.Lock, path: str, owner: as_owner.Owner) -> bool:
     try:
-        file = os.stat(path)
+        file = as_owner.if_denied(owner, os.stat, path)
     except OSError:
         return False  # deleted: the guest gets a copy of its own
     return (row["dev"], row["ino"], row["kind"] == "flock", row["type"] == "write", row["start"], row["len"]) == (
