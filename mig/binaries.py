@@ -21,7 +21,7 @@ SOURCES = {
     "step-start": ("step_start.c", "mosrun_start.c", "mosrun.h"),
     "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
     "sandbox.so": ("sandbox/preload.c",),
-    "shim.so": ("criu/shim.c", "criu/job_control.c"),
+    "shim.so": ("criu/shim.c", "criu/as_owner.c", "criu/job_control.c"),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (

@@ -203,14 +203,14 @@ def _serve(task: Begin, sock: socket.socket) -> None:
         imports.forbid_more()
         _enter(task.cell_init)
         base = base or (layout.CELL_BASE if os.path.isdir(layout.CELL_BASE) else None)
-    img_fd = task.img_fd
+    img_fd, ids = task.img_fd, task.owner
     sandbox = HiddenSandbox(img_fd, task.sandbox or "")
     worker = Worker.start(
         base=base, shim=True, sandbox="".join(f"/proc/self/fd/{fd}" for fd in preload), pass_fds=[img_fd, task.alive, *preload],
-        env={"MIG_FAKE": str(img_fd), **sandbox.environment()},
+        env={"MIG_FAKE": str(img_fd), **sandbox.environment(), **({"MIG_OWNER": " ".join(map(str, ids))} if ids else {})},
     )  # fmt: skip
     hider = _Hider(img_fd, reads=not pagemap.scans() or worker.major < 4)
-    links, pool = Links(img_fd), ThreadPoolExecutor(1)
+    links, pool = Links(img_fd, (ids[0], ids[1], tuple(ids[2:])) if ids else None), ThreadPoolExecutor(1)
     _send(sock, Started())
     try:
         while look := read(m := wire.recv(sock), Look):

@@ -16,6 +16,7 @@ from typing import Self
 
 from mig import spawn, timeouts, wire
 from mig.criu.log import CriuError, CriuKilled
+from mig.kernel.syscalls import FileIds
 from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Plain, Started
 from mig.messages.message import M, read
 
@@ -32,19 +33,24 @@ class Dumper:
         """The read end of a pipe that the helper and CRIU hold open. EOF means that both have exited."""
 
     @classmethod
-    async def start(cls, img_fd: int, *, cell_init: int | None = None, base: str | None = None, sandbox: str | None = None) -> Self:
+    async def start(
+        cls, img_fd: int, *, cell_init: int | None = None, base: str | None = None, sandbox: str | None = None, owner: FileIds | None = None
+    ) -> Self:
         """Start the helper, which writes the images to the directory ``img_fd``. Raises :class:`CriuError`.
 
         With ``cell_init``, the host PID of a cell's PID 1, the helper works in that cell's IPC, UTS, PID and mount namespaces, and PIDs
         are the cell's. ``base`` is CRIU's directory as seen there (default: ``/.cell/criu`` if the cell has it, otherwise the same path
-        as outside). For ``sandbox`` see :class:`Begin`.
+        as outside). For ``sandbox`` and ``owner`` see :class:`Begin`.
 
         Call this from the main thread: the helper dies with the thread that started it.
         """
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         end, alive = os.pipe()
-        begin = Begin(img_fd=img_fd, sock=theirs.fileno(), alive=alive, parent=os.getpid(), cell_init=cell_init, base=base, sandbox=sandbox)
+        begin = Begin(
+            img_fd=img_fd, sock=theirs.fileno(), alive=alive, parent=os.getpid(), cell_init=cell_init, base=base, sandbox=sandbox,
+            owner=[owner[0], owner[1], *owner[2]] if owner else None,
+        )  # fmt: skip
         with theirs:
             process = spawn.start("mig.criu.dump_helper", json.dumps(begin.to_map()), fds=[theirs.fileno(), img_fd, alive])
         os.close(alive)

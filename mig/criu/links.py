@@ -11,12 +11,14 @@ import os
 from pathlib import Path
 
 from mig.criu import images, layout
+from mig.kernel import as_owner
 
 
 class Links:
     """The link-remap files of the dump into ``img_fd``. Use it in the mount namespace in which the dump runs."""
 
-    def __init__(self, img_fd: int) -> None:
+    def __init__(self, img_fd: int, owner: as_owner.Owner) -> None:
+        self._owner = owner
         self._img = Path(f"/proc/self/fd/{img_fd}")
         self._held: dict[str, int] = {}
 
@@ -26,14 +28,15 @@ class Links:
     def hold(self, script: str, _pid: int) -> None:
         """Handle a CRIU notification: at ``post-dump``, open the links before CRIU removes them."""
         if script == "post-dump":
-            self._held = {name: os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC) for name in _names(self._img)}
+            flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+            self._held = {name: as_owner.if_denied(self._owner, os.open, name, flags) for name in _names(self._img)}
 
     def make(self) -> None:
         """Recreate the links after the dump. Raises ``OSError``."""
         try:
             for name, fd in self._held.items():
                 # with a directory Python calls linkat(2), which follows; it does not matter for an absolute name
-                os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=fd, follow_symlinks=True)
+                as_owner.if_denied(self._owner, os.link, f"/proc/self/fd/{fd}", name, dst_dir_fd=fd, follow_symlinks=True)
                 os.close(fd)
         except OSError:
             self.remove()
@@ -43,15 +46,15 @@ class Links:
         """Remove the links because there will be no restore. Idempotent."""
         for name in self._held:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(name)
+                as_owner.if_denied(self._owner, os.unlink, name)
         self._held.clear()
 
 
-def remove(img: str) -> None:
+def remove(img: str, owner: as_owner.Owner) -> None:
     """Remove the links of a dump whose helper was killed. The caller must see the same file system as the helper did."""
     for name in _names(Path(img)):
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(name)
+            as_owner.if_denied(owner, os.unlink, name)
 
 
 def _names(img: Path) -> list[str]:

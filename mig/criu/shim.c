@@ -37,8 +37,7 @@
  * 10. For a dump of a file of /dev/shm that has lost the name by which it was opened and has another in the same directory, as every
  *    semaphore that sem_open(3) creates.  CRIU is told that other name; it would make a link of its own, which no checkpoint can keep.
  *
- * 11. For a restore of a tree of one user: MIG_OWNER is "UID GID GROUP...".  Firewall rules by user and SO_REUSEPORT go by the credentials
- *    with which a socket was created, and CRIU creates them as root.
+ * 11. Some calls are made as the user of the tree: see as_owner.c.
  *
  * 12. For a dump of unlinked files.  CRIU tells them apart by 32 bits of their inode numbers, but compares those with all 64: of a file with a
  *    larger number each process would get a copy of its own.  So it is shown a hash of 32 bits (mig.criu.unlinked).
@@ -79,6 +78,8 @@
 #define MIG_SOURCE "unknown"
 #endif
 __attribute__((used)) static const char source[] = "mig-shim-source:" MIG_SOURCE;
+
+int open_as_root_or_owner(int dirfd, const char *name, int flags, int mode); /* as_owner.c */
 
 #define FUSE_MAGIC 0x65735546
 #define PAGEMAP_SCAN 0xC0606610UL
@@ -538,7 +539,7 @@ int open64(const char *name, int flags, ...)
 		deleted.ours = -1;
 		flags &= ~(O_CREAT | O_EXCL);
 	}
-	return (int)shim_syscall(SYS_openat, AT_FDCWD, (long)name, flags | 0100000 /* O_LARGEFILE */, mode, 0, 0);
+	return open_as_root_or_owner(AT_FDCWD, name, flags, mode);
 }
 
 /* record that the current ghost file's contents are omitted from its image */
@@ -648,7 +649,7 @@ int openat64(int dirfd, const char *name, int flags, ...)
 	errno = saved;
 	if (fake >= 0)
 		return fake;
-	return (int)shim_syscall(SYS_openat, dirfd, (long)name, flags | 0100000 /* O_LARGEFILE */, mode, 0, 0);
+	return open_as_root_or_owner(dirfd, name, flags, mode);
 }
 
 /* the hidden ranges of one process, in order; kept for the next question, which is about the same process as a rule */
@@ -727,28 +728,6 @@ ssize_t sendmsg(int fd, const struct msghdr *m, int flags)
 	    (ask->wanted.sdiag_family == AF_INET || ask->wanted.sdiag_family == AF_INET6))
 		ask->wanted.idiag_states &= 1 << 10; /* TCP_LISTEN */
 	return shim_syscall(SYS_sendmsg, fd, (long)m, flags, 0, 0, 0);
-}
-
-int socket(int family, int type, int protocol)
-{
-	static gid_t ours[65536], its[65536];
-	char *owner = getenv("MIG_OWNER");
-	if (!owner || (family != AF_INET && family != AF_INET6))
-		return (int)shim_syscall(SYS_socket, family, type, protocol, 0, 0, 0);
-
-	long uid = strtol(owner, &owner, 10), gid = strtol(owner, &owner, 10), n = 0;
-	while (*owner == ' ' && n < 65536)
-		its[n++] = (gid_t)strtoul(owner + 1, &owner, 10);
-	long had = shim_syscall(SYS_getgroups, 65536, (long)ours, 0, 0, 0, 0);
-	if (had < 0 || shim_syscall(SYS_setgroups, n, (long)its, 0, 0, 0, 0))
-		return -1;
-	gid = raw_syscall(SYS_setfsgid, gid, 0, 0, 0, 0, 0);
-	uid = raw_syscall(SYS_setfsuid, uid, 0, 0, 0, 0, 0);
-	int fd = (int)shim_syscall(SYS_socket, family, type, protocol, 0, 0, 0);
-	raw_syscall(SYS_setfsuid, uid, 0, 0, 0, 0, 0);
-	raw_syscall(SYS_setfsgid, gid, 0, 0, 0, 0, 0);
-	raw_syscall(SYS_setgroups, had, (long)ours, 0, 0, 0, 0);
-	return fd;
 }
 
 pid_t setsid(void)

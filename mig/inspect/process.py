@@ -15,7 +15,7 @@ from mig.inspect import sockets
 from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
 from mig.inspect.snapshot import Mapping, Member, OpenFile
-from mig.kernel import libc, openers, procfs, uring
+from mig.kernel import as_owner, libc, openers, procfs, uring
 from mig.kernel.tty_devices import device_of
 from mig.messages import semaphores
 
@@ -189,7 +189,7 @@ def _program(pid: int) -> tuple[str, int, int, bool]:
     link = f"/proc/{pid}/exe"
     try:
         exe = os.readlink(link)
-        with open(link, "rb") as f:
+        with open(as_owner.if_denied(pid, os.open, link, os.O_RDONLY | os.O_CLOEXEC), "rb") as f:
             bits = 32 if f.read(5)[4:] == b"\x01" else 64  # EI_CLASS of the ELF header
             s = os.fstat(f.fileno())
             ghost = s.st_blocks * 512 if exe.endswith(" (deleted)") else 0

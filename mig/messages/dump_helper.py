@@ -59,6 +59,8 @@ class Begin(Message, by="the source", answered=(Started, Failed)):
     """The directory in which CRIU is installed."""
     sandbox: str | None = None
     """For a sandboxed tree, the root directory of its view as /proc shows it, or "" if it has no view."""
+    owner: list[int] | None = None
+    """The UID, GID and supplementary groups with which to reach the files that are denied to root."""
 
 
 @record(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mig.kernel import libc
+from mig.kernel import as_owner, libc
 
 Key = tuple[int, int]
 
@@ -16,16 +16,17 @@ Key = tuple[int, int]
 class FileIdentities:
     """A snapshot of the device and inode that each of these paths refers to."""
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self._were = {name: _file(name) for name in names}
+    def __init__(self, names: Iterable[str], owner: as_owner.Owner) -> None:
+        self._owner = owner
+        self._were = {name: _file(name, owner) for name in names}
 
     def replaced(self) -> str:
         """Return a path that now refers to another file, or "" if there is none. Missing paths are ignored: the restore reports those."""
-        return next((name for name, was in self._were.items() if (now := _file(name)) is not None and now != was), "")
+        return next((name for name, was in self._were.items() if (now := _file(name, self._owner)) is not None and now != was), "")
 
 
-def _file(name: str) -> Key | None:
+def _file(name: str, owner: as_owner.Owner) -> Key | None:
     try:
-        return libc.identity(name)
+        return as_owner.if_denied(owner, libc.identity, name)
     except OSError:
         return None

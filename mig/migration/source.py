@@ -32,7 +32,7 @@ from mig.faults import Fault, reach
 from mig.homefs.client import prefetch
 from mig.homefs.client.prefetch import Pieces
 from mig.inspect import backlog, device_users, faulted, shm, sockets
-from mig.kernel import eventfd, priority, procfs, uring
+from mig.kernel import as_owner, eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.memory import injection_notes
 from mig.memory.modes import LEAVING, Situation, choose
@@ -247,7 +247,8 @@ class SourceBase:
         self.work = workdir.make(self.mid, "source", self.facts.rss)
         self.img_fd = os.open(self.img, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         layout.image("core")  # imported here: 0.1 s that would otherwise fall into the freeze
-        self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init, sandbox=self.sandbox.root)
+        owner = as_owner.of(self.facts) if self.at_home else None
+        self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init, sandbox=self.sandbox.root, owner=owner)
 
     async def precopy(self) -> None:
         """Do everything that can precede the freeze: send memory, read what is slow to read, and warm up caches."""
@@ -308,7 +309,8 @@ class SourceBase:
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
         await self.carrier.frozen()
         if self.at_home:
-            self._files = FileIdentities(self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))
+            names = (self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))
+            self._files = FileIdentities(names, as_owner.of(self.facts))
         shared, orphans = self.shared.left_out(), [procfs.inner(p) for p in self.orphans()]
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         self._semaphore_names = external_names(self.targets, self.semaphore_keys())
@@ -393,7 +395,7 @@ class SourceBase:
             except (MigError, OSError):
                 if not self.at_home:
                     raise
-                links.remove(self.img)
+                links.remove(self.img, as_owner.of(self.facts))
 
     async def stop_dumper(self) -> None:
         """Stop the dump helper. Idempotent."""

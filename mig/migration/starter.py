@@ -23,7 +23,7 @@ from mig.criu import process_attrs
 from mig.errors import CannotMove
 from mig.homefs.client.prefetch import is_homes
 from mig.inspect import rights, sandbox
-from mig.kernel import libc, procfs
+from mig.kernel import as_owner, libc, procfs
 from mig.kernel.ptrace import Tracee
 from mig.kernel.tty_devices import pts_index
 from mig.messages.start import NO_LOGIN, OpenFile, Start
@@ -174,7 +174,7 @@ def replaced(pid: int, start: Start) -> str:
     """Return a path in ``start`` that does not lead to the process's open file or working directory any more, or ""."""
     for name, path in (("cwd", start.cwd), *((f"fd/{f.fd}", f.path) for f in start.files if is_homes(f.path))):
         try:
-            if libc.identity(path) != libc.identity(f"/proc/{pid}/{name}"):
+            if as_owner.if_denied(pid, libc.identity, path) != libc.identity(f"/proc/{pid}/{name}"):
                 return path
         except FileNotFoundError:
             return path

@@ -12,6 +12,19 @@ from mig.homefs.guest import Guest
 from mig.kernel import libc
 from tests.support.kernel.homefs_host import Home
 
+PRIVATE_GROUP = 4242
+"""In a ``strict`` mount, root cannot search a 0700 directory of this group even if its entries are cached. Nobody can write to it."""
+_STRICT = f"""
+from mig.homefs import node
+pack_attr = node.pack_attr
+def with_invalid_group(*args, **kwargs):  # capabilities do not apply to such an inode
+    attr = list(protocol.ATTR.unpack(pack_attr(*args, **kwargs)))
+    attr[12] = 0xFFFFFFFF if attr[12] == {PRIVATE_GROUP} else attr[12]
+    return protocol.ATTR.pack(*attr)
+node.pack_attr = with_invalid_group
+protocol.WANTED &= ~(protocol.POSIX_LOCKS | protocol.FLOCK_LOCKS)
+"""
+
 
 @contextlib.contextmanager
 def private_mounts() -> Iterator[None]:
@@ -29,12 +42,12 @@ def private_mounts() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def squashed(directory: Path) -> Iterator[None]:
-    """The directory is mounted over itself, for user 1000."""
-    server = Home(more=["--root", str(directory)])
+def squashed(directory: Path, *, strict: bool = False) -> Iterator[None]:
+    """The directory is mounted over itself, for user 1000. With ``strict``, /proc shows its locks, as it does those of NFS."""
+    server = Home(more=["--root", str(directory)], change=_STRICT if strict else "")
     try:
         server.ask("guest", guest=Guest(uids=frozenset({1000}), gids=frozenset({1000})).to_map())
-        mounted = mount.FuseMount(str(directory), *mount.connect("127.0.0.1", server.port, server.token), checked=False)
+        mounted = mount.FuseMount(str(directory), *mount.connect("127.0.0.1", server.port, server.token), checked=strict)
         try:
             yield
         finally:

@@ -26,10 +26,15 @@ def share(lab: Any, directory: Path, *nodes: str) -> Path:
     """Create ``directory`` for user 1000, and mount it at :data:`SHARED` in ``nodes``, or all, until that node goes down."""
     directory.mkdir(exist_ok=True)
     os.chown(directory, 1000, 1000)
+    mount_in(lab, directory, *nodes)
+    return directory
+
+
+def mount_in(lab: Any, directory: Path, *nodes: str) -> None:
+    """Mount ``directory`` at :data:`SHARED` in ``nodes``, or all."""
     for node in map(lab.lab.node, nodes) if nodes else lab.lab.nodes:
         namespace = f"/proc/{lab.lab.pid_file(node).read_text().strip()}/ns/mnt"
         subprocess.run([sys.executable, "-S", "-c", _BIND, directory, namespace, SHARED], check=True)
-    return directory
 
 
 def periodic(directory: Path) -> int:
