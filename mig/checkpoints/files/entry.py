@@ -68,6 +68,11 @@ class Entry(Mapped):
         is_untouched = (st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version[1:]
         return self.whole or is_untouched or not stat.S_ISREG(self.mode) or not self.digest
 
+    def resembles(self, st: os.stat_result) -> bool:
+        """Whether ``st`` has the recorded type and, for a regular file, size and mtime."""
+        is_as_old = not stat.S_ISREG(self.mode) or (st.st_size, st.st_mtime_ns) == (self.size, self.mtime)
+        return is_as_old and stat.S_IFMT(st.st_mode) == stat.S_IFMT(self.mode)
+
     def is_sampled(self, fd: int) -> bool:
         """Whether only samples could show a write to the file ``fd`` through a mapping, which changes no timestamp on a tmpfs."""
         return bool(self.digest) and not self.whole and not _has_timestamps(fd)

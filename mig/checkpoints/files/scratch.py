@@ -45,7 +45,9 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     problems: list[str] = []
     made: dict[tuple[int, int], Entry] = {}
     barred: tuple[bytes, ...] = ()
-    for e in sorted((e for e in manifest if is_volatile(e.path) and e.use != LISTING), key=lambda e: e.path):
+    entries = [e for e in manifest if is_volatile(e.path) and e.use != LISTING]
+    # directories first, then the names that the undo has restored, which their hard links need
+    for e in sorted(entries, key=lambda e: (not stat.S_ISDIR(e.mode), not stat.S_ISDIR(e.mode) and not os.path.lexists(e.path), e.path)):
         if e.path.startswith(barred) or (stat.S_ISREG(e.mode) and e.use and not e.use & USED):  # the latter had no name any more
             continue
         try:
@@ -77,12 +79,13 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
             with contextlib.suppress(FileExistsError):  # another job has restored it just now
                 if stat.S_ISDIR(e.mode):
                     os.mkdir(name, 0o700, dir_fd=directory)
+                elif first := made.get((e.dev, e.ino)):
+                    os.link(first.path, name, dst_dir_fd=directory, follow_symlinks=False)
                 elif stat.S_ISLNK(e.mode):
                     os.symlink(e.target, name, dir_fd=directory)
                 elif stat.S_ISFIFO(e.mode):
-                    os.mkfifo(name, stat.S_IMODE(e.mode), dir_fd=directory)
-                elif first := made.get((e.dev, e.ino)):
-                    os.link(first.path, name, dst_dir_fd=directory, follow_symlinks=False)
+                    os.mkfifo(name, 0o600, dir_fd=directory)
+                    os.chmod(name, e.mode & 0o777, dir_fd=directory)
                 elif source is not None:
                     _create(e, source.fileno(), directory)
                 else:
@@ -92,7 +95,7 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
         stack.callback(os.close, fd := os.open(name, _PATH, dir_fd=directory))
         if (st := os.stat(fd)).st_uid not in (e.uid, user.uid):
             return f"it belongs to user {st.st_uid} since the boot"
-        if stat.S_ISDIR(e.mode) and _is_placeholder(st, user):
+        if _is_placeholder(st, user) if stat.S_ISDIR(e.mode) else e.resembles(st):
             made.setdefault((e.dev, e.ino), e)
         # what the job has open is compared later, and a file that the boot has left is as the undo has left it
         replaced = e.use == USED and st.st_ino != e.ino

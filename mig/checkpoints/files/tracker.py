@@ -214,10 +214,11 @@ class Tracker:
         new = self._child(o, p.U64.unpack_from(q.body)[0], p.name_at(q.body, offset + len(old_name) + 1))
         self._give_name(old)  # of an exchange
         self._give_name(new)
-        if is_volatile(new) and os.path.isdir(self.root + new):
-            for path in self.scratch():
-                if path.startswith(old + b"/"):
-                    self.add(new + path.removeprefix(old))
+        moves = [(a + b"/", b + b"/") for a, b in ((old, new), (new, old)) if is_volatile(b) and os.path.isdir(self.root + b)]
+        for path in self.scratch() if moves else ():
+            for source, target in moves:
+                if path.startswith(source):
+                    self.add(target + path.removeprefix(source))
 
 
 def _leads_to(path: bytes, fd: int) -> bool:

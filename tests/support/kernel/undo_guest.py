@@ -19,10 +19,13 @@ BLOCK = 1 << 14
 class RequestingGuest:
     """Its changes are drawn from ``chance``; one that home's kernel refuses is none."""
 
-    def __init__(self, server: HomeServer, chance: random.Random) -> None:
+    def __init__(self, server: HomeServer, chance: random.Random, top: str = "") -> None:
         self.mount, self._chance = Mount("test", server), chance
         self._open: list[tuple[int, int]] = []  # node, handle
         self.did: list[str] = []
+        self._top = 1
+        for name in filter(None, os.fsencode(top).split(b"/")):
+            self._top = p.U64.unpack_from(self.do(p.LOOKUP, self._top, name + b"\0"))[0]
 
     def close(self) -> None:
         self.mount.close()
@@ -49,7 +52,7 @@ class RequestingGuest:
     # -- where -------------------------------------------------------------------------------------------------------------------------
 
     def _directory(self) -> int:
-        node = 1
+        node = self._top
         for _ in range(self._chance.choice((0, 0, 1, 1, 2))):
             found = self._look(node, self._name())
             if found is None or not stat.S_ISDIR(found[1]):

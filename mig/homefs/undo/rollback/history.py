@@ -83,6 +83,8 @@ class History:
         """What the guest has done to the contents of each file, oldest first."""
         self.kept: dict[Key, tuple[int, int, bytes]] = {}
         """Generation and number under which each deleted file is kept, and its path."""
+        self.renamed: list[tuple[Key, bytes]] = []
+        """Each file that the guest has renamed, with the path that it had then."""
         self.conflicts: dict[bytes, str] = {}
         """The changes that others made between two changes of the guest, as a message for each path."""
         self.directories: set[Directory] = set()
@@ -168,18 +170,17 @@ class History:
         if has_result(rest):
             return True
         try:
-            now = look(self._directories[change.directory], change.name)
+            directory, name = (change.new_directory, change.new_name) if isinstance(change, r.Rename) else (change.directory, change.name)
+            now = look(self._directories[directory], name)
         except OSError:
-            return True  # others have moved the directory: that is found out later
+            return True  # a boot has removed the directory, or others have moved it, which is found out later
         match change:
             case r.Make():
                 return now != NOTHING
-            case r.Link(key=key):
+            case r.Link(key=key) | r.Rename(key=key):
                 return now == key
             case r.Remove(key=key):
                 return now != key
-            case r.Rename(key=key):
-                return look(self._directories[change.new_directory], change.new_name) == key
 
     def _step(self, step: Step) -> None:
         match step.record:
@@ -304,6 +305,8 @@ class History:
         self._at(step, rename.directory, rename.name, rename.key)
         step.into = into = self._directories[rename.new_directory]
         self._must_be(into, rename.new_name, rename.replaced or NOTHING)
+        sources = [(rename.key, step.place, rename.name), (rename.replaced or NOTHING, into, rename.new_name)][: 1 + rename.exchange]
+        self.renamed += [(key, path_of(place, name)) for key, place, name in sources if key != NOTHING]
         moved = step.place.take(rename.name) if rename.is_directory else None
         replaced_one = into.take(rename.new_name) if rename.replaced_directory else None
         within = moved and into.is_in(moved)

@@ -21,7 +21,7 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
-from mig.homefs.undo.rollback import progress, retained_dirs
+from mig.homefs.undo.rollback import progress, retained_dirs, volatile_dirs
 from mig.homefs.undo.rollback.conflicts import ConflictCheck
 from mig.homefs.undo.rollback.history import History, Look
 from mig.homefs.undo.rollback.progress import Progress
@@ -74,7 +74,7 @@ def undo(
             history, why = read_history(directory, numbers, user, tree.key)
             if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user):
                 return Result(found)
-            if found := _split(directory, numbers, history, user):
+            if found := _split(directory, numbers, history, user, booted=booted):
                 return Result(found)
             if history.settled is not None:
                 _settle(directory_of(directory, numbers[-1]), history.settled)
@@ -157,7 +157,7 @@ def read_history(directory: str, numbers: list[int], user: User, look: Look | No
     return history, why
 
 
-def _split(directory: str, numbers: list[int], history: History, user: User) -> list[str]:
+def _split(directory: str, numbers: list[int], history: History, user: User, *, booted: bool) -> list[str]:
     """Return a conflict for each deleted file that would be split from another hard link, because the log has only a copy: it is on
     another disk and no handle leads to the file, or it is a replica.
     """
@@ -184,7 +184,7 @@ def _split(directory: str, numbers: list[int], history: History, user: User) -> 
     return [
         f"{os.fsdecode(links[key].path)}: it has another name, and the undo log is on another disk"
         for key in copied & links.keys()
-        if links[key].links > known[key]
+        if links[key].links > known[key] and not (booted and volatile_dirs.is_lost(links[key].path))
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from collections.abc import Callable
@@ -33,9 +34,11 @@ class Rollback:
         self._directory, self._history, self._tree, self._progress = directory, history, tree, steps
         self._data, self._checked, self._lost_s = data, checked, lost_s
         self._names: dict[Key, set[Name]] | None = None
+        self._booted = False
 
     def run(self, *, booted: bool) -> None:
         """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`ConcurrentWrite`."""
+        self._booted = booted
         before, may_be_begun = self._progress.steps, self._progress.is_resumed
         for n, step in enumerate(reversed(self._history.steps), 1):
             step.revert()
@@ -134,13 +137,19 @@ class Rollback:
         """Restore ``name`` as a hard link to another name of the file, and return whether there was one.  Restoring a copy would split
         the file.
         """
+        if other := self._find(key):
+            self._tree.link(*other, place, name)
+        return other is not None
+
+    def _find(self, key: Key) -> Name | None:
+        """Return a name that the file ``key`` has now, among those that the guest has used."""
         if self._names is None:
             self._names = self._history.names_of_files()
-        for other, its_name in self._names.get(key, ()):
-            if other.is_in(self._history.root) and self._tree.key(other, its_name) == self._now(key):
-                self._tree.link(other, its_name, place, name)
-                return True
-        return False
+        for place, name in self._names.get(key, ()):
+            with contextlib.suppress(FileNotFoundError):  # a boot has removed the directory
+                if place.is_in(self._history.root) and self._tree.key(place, name) == self._now(key):
+                    return place, name
+        return None
 
     def _rename(self, step: Step, rename: r.Rename) -> None:
         assert step.into is not None
@@ -156,7 +165,10 @@ class Rollback:
 
     def _found(self, step: Step, found: r.Found) -> None:
         """Restore the contents and attributes in ``found``.  All later steps are undone, so the file is at its old path."""
-        with self._tree.opened(step.place, step.name, self._now(found.key)) as fd:
+        name = step.place, step.name
+        if self._booted and step.name and self._tree.key(*name) != self._now(found.key):  # a boot may have removed only this one of its names
+            name = self._find(found.key) or name
+        with self._tree.opened(*name, self._now(found.key)) as fd:
             if fd < 0:
                 return  # it had no name at the mark, and is not open any more
             if not step.name and step.place in self._history.others_attributes:

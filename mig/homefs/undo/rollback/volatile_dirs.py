@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 
-from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback.history import History, path_of
 
 VOLATILE = (b"/tmp/", b"/dev/shm/", b"/run/user/", b"/run/lock/")
@@ -27,8 +26,7 @@ def moved_in(history: History) -> list[str]:
     made = {step.made for step in history.steps}
     now = {key: path_of(*name) for name, key in history.names.items()}
     return [
-        f"{os.fsdecode(path_of(step.place, step.name))}: the job had moved it to {os.fsdecode(to)}, which the boot has removed"
-        for step in history.steps
-        if isinstance(step.record, r.Rename) and step.record.key not in made and not is_volatile(step.place.path())
-        if is_volatile(to := now.get(step.record.key, b"")) and not os.path.lexists(to)
+        f"{os.fsdecode(path)}: the job had moved it to {os.fsdecode(to)}, which the boot has removed"
+        for key, path in history.renamed
+        if key not in made and not is_volatile(path) and is_volatile(to := now.get(key, b"")) and not os.path.lexists(to)
     ]
