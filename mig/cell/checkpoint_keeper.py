@@ -67,6 +67,7 @@ class CheckpointKeeper(StoredKeeper):
             # page images are large and never modified, so they are linked; the others get patched
             (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
         await asyncio.to_thread(add_ghosts, Path(self.img), self._old, self.facts)
+        images.forget_modes(self.img)
         can_follow = await asyncio.to_thread(_allows_post_copy, self.img)
         if can_follow and self._state.lacking:
             self.lacking = self._state.lacking

@@ -348,6 +348,17 @@ def forget_sizes(img_dir: str | os.PathLike[str]) -> None:
         write_entries(path, magic, entries)
 
 
+def forget_modes(img_dir: str | os.PathLike[str]) -> None:
+    """Remove the recorded modes of all files but programs, because CRIU would refuse a file after a ``chmod g+s`` or ``+t``."""
+    path = Path(img_dir) / "files.img"
+    programs = {mm.exe_file_id for file in of_kind(img_dir, "mm") for mm in read_entries(file, layout.image("mm").mm_entry)[1]}
+    magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
+    for e in entries:
+        if e.HasField("reg") and (stat.S_ISREG(e.reg.mode) or stat.S_ISDIR(e.reg.mode)) and e.id not in programs:
+            e.reg.ClearField("mode")
+    write_entries(path, magic, entries)
+
+
 def _open_as_paths(held: Collection[int], entries: Iterable[Any]) -> bool:
     """Add O_PATH to root and working directories, which saves a request to home on a host. Return whether there are any."""
     places = [e.reg for e in entries if e.HasField("reg") and stat.S_ISDIR(e.reg.mode) and e.id not in held]
