@@ -333,12 +333,25 @@ def test_jobs_in_one_temporary_directory_all_survive_a_boot(own_lab: Callable[..
 
 @pytest.mark.thorough
 def test_it_is_restarted_after_its_directory_was_shared_with_a_group(lab: LabUnderTest) -> None:
-    text = "exec 3> result 4< input; echo one >&3; step a; cat <&4 >&3; : > done"
+    text = """exec 3> result 4< input; echo one >&3
+        perl -e 'opendir D, "."; open F, ">at-a"; select undef, undef, undef, 0.1 until -e "go-a"'; cat <&4 >&3; : > done"""
     job = Script(lab, "shared-later", text, "-j", "n2", setup="echo two > input; chmod 600 input")
     job.at("a")
     job.save()
-    job.sh("chmod g+rw input result; chmod g+ws .")
+    job.sh("chmod g+rws input result .")
     job.kill_host()
     assert lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid), "home has decided")[0]["outcome"] == "stored"
     job.go("a")
     assert job.result() == "one\ntwo\n"
+
+
+@pytest.mark.thorough
+def test_no_checkpoint_is_taken_while_it_uses_files_directly(lab: LabUnderTest) -> None:
+    """A shell that opens a directory comes home.  A restart would repeat its appends, which no undo log has."""
+    job = Script(lab, "direct", "exec 3< .; step a; echo one >> result; : > done", "-N", "n2")
+    job.at("a")
+    lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived", pid=job.pid, to=HOME), "it is at home")
+    refused = lab.run(HOME, ["migrate", str(job.pid), "--checkpoint"])
+    job.go("a")
+    assert refused.returncode and "cannot be undone" in refused.stderr
+    assert job.result() == "one\n"

@@ -94,8 +94,10 @@ class Supervisor:
     async def save_now(self, order: orders.Save, reply: Reply) -> None:
         """Take a checkpoint on request, and answer the order."""
         g = self._guest
-        if not self._host_can_save and g.row.where != g.node.name and g.life.can_checkpoint:
-            why = f"no checkpoint can be taken of {g.name}: {g.row.where} runs an older version; it keeps running there"
+        if not self._host_can_save and g.life.can_checkpoint:
+            at_home = "it has come home, where its changes to files cannot be undone"
+            cause = at_home if g.row.where == g.node.name else f"{g.row.where} runs an older version"
+            why = f"no checkpoint can be taken of {g.name}: {cause}; it keeps running there"
             await reply(orders.Saved(ok=False, error=CannotMove(why, hint="move it to another node first").to_wire()))
             return
         self._requests.enable_checkpoints()
