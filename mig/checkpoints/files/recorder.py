@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import errno
 import os
 import stat
 import time
@@ -13,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, removed
+from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, own_files, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.scratch import packed_xattrs
@@ -21,9 +20,9 @@ from mig.checkpoints.files.tracker import Tracker
 from mig.homefs.access_log import Table
 from mig.homefs.mount import Layer, Mount
 from mig.homefs.server import HomeServer
-from mig.homefs.undo.rollback.rights import User, acting_as, permitted
+from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
-from mig.kernel import openers, syscalls
+from mig.kernel import openers
 from mig.messages.file_server import TrackFiles
 from mig.os_errors import shortage
 
@@ -37,7 +36,6 @@ _MOST_XATTR_BYTES = 1 << 20
 """Maximum size of their extended attributes, because a manifest must fit into one message."""
 _HASHING_S = 3.0
 """Seconds for which a checkpoint waits for the digests of large files, while the guest runs."""
-_PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class _Tracked(NamedTuple):
@@ -109,11 +107,10 @@ class Recorder:
             if (directory := todo.pop()) in seen:
                 continue
             seen.add(directory)
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as names:
-                for name in names:
-                    if (st := _lstat(name.path)) and st.st_uid == self._server.guest.uid and wanted(st):
-                        todo += [name.path] if stat.S_ISDIR(st.st_mode) else []
-                        yield name.path, st
+            for path, _ in own_files.scandir(directory):
+                if (st := own_files.lstat(path)) and st.st_uid == self._server.guest.uid and wanted(st):
+                    todo += [path] if stat.S_ISDIR(st.st_mode) else []
+                    yield path, st
 
     # -- the manifest ------------------------------------------------------------------------------------------------------------------
 
@@ -196,16 +193,17 @@ class Recorder:
                 uncovered.append(Entry.of(path, st))
                 return False
             while path not in out and path + b"/" not in VOLATILE and not stat.S_ISSOCK(st.st_mode):
-                e = out[path] = Entry.of(path, st, use)
-                e.target = os.readlink(path) if stat.S_ISLNK(st.st_mode) else b""
-                e.gid, e.xattrs = st.st_gid, b"" if e.target else packed_xattrs(path)
+                with located(path) as fd:
+                    e = out[path] = Entry.of(path, st := os.stat(fd), use)
+                    e.target = os.readlink(b"", dir_fd=fd) if stat.S_ISLNK(st.st_mode) else b""
+                    e.gid, e.xattrs = st.st_gid, b"" if e.target else packed_xattrs(fd)
                 xattr_bytes += len(e.xattrs)
-                st = os.lstat(path := os.path.dirname(path))
+                path = os.path.dirname(path)
             return True
 
         for path in self._tracker.scratch():
             with contextlib.suppress(FileNotFoundError):  # removed just now
-                if (st := _lstat(path)) is None:
+                if (st := own_files.lstat(path)) is None:
                     self._tracker.discard(path)
                 elif not add(path, st, USED, MOST_USED):
                     break
@@ -231,8 +229,10 @@ class Recorder:
             fd = -1
             try:
                 with acting_as(self._user):
-                    found = syscalls.open_directly(e.path, _PATH) if held is None else os.open(f"/proc/self/fd/{held}", os.O_PATH)
-                    stack.callback(os.close, found)
+                    if held is None:
+                        found = stack.enter_context(located(e.path))
+                    else:
+                        stack.callback(os.close, found := os.open(f"/proc/self/fd/{held}", os.O_PATH))
                     if (os.stat(found).st_dev, os.stat(found).st_ino) == (e.dev, e.ino):
                         with permitted((found, os.R_OK)):
                             stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
@@ -256,12 +256,3 @@ class Recorder:
                 e.digest, e.whole = read.digest, read.whole
                 if not e.whole:
                     self._tracker.hasher.complete(e, fd)
-
-
-def _lstat(path: bytes) -> os.stat_result | None:
-    try:
-        return os.lstat(path)
-    except OSError as e:
-        if e.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG, errno.ELOOP):
-            return None
-        raise

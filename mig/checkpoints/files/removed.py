@@ -6,10 +6,10 @@ lists its directory: the job would take the file for one that never existed.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable, Container, Iterable, Iterator
 
+from mig.checkpoints.files import own_files
 from mig.checkpoints.files.entry import LISTING, Entry
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE
 from mig.kernel import pidfd
@@ -27,13 +27,12 @@ def listings(directories: Iterable[bytes], covered: Container[bytes], uid: int) 
     room = _MOST_NAMES
     for directory in sorted({*(d.rstrip(b"/") for d in VOLATILE), b"/run/user/%d" % uid, *directories}):
         names = []
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as found:
-            for f in found:
-                if f.path not in covered and not f.name.startswith(_SYSTEM) and (f.is_symlink() or f.is_file() or f.is_dir()):
-                    names.append(b"%d/%s" % (f.inode(), f.name))
-                    if len(names) > room:
-                        names = [b"0/"]
-                        break
+        for path, f in own_files.scandir(directory):
+            if path not in covered and not f.name.startswith(_SYSTEM) and (f.is_symlink() or f.is_file() or f.is_dir()):
+                names.append(b"%d/%s" % (f.inode(), f.name))
+                if len(names) > room:
+                    names = [b"0/"]
+                    break
         room -= len(names)
         if names:
             yield _listing(directory, names, pidfd.boot_id().encode())

@@ -11,25 +11,21 @@ from collections.abc import Sequence
 
 import msgpack
 
+from mig.checkpoints.files import own_files
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import LISTING, USED, Entry, chunks
-from mig.homefs.undo.rollback.rights import User, acting_as, permitted
+from mig.homefs.undo.rollback.rights import User, acting_as, located, owns, permitted
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
-from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
 from mig.os_errors import shortage
 
-_PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
-
-def packed_xattrs(path: bytes) -> bytes:
-    """Return :attr:`Entry.xattrs` for ``path``: the extended attributes that an owner can set.  Raises ``OSError`` for a shortage."""
+def packed_xattrs(fd: int) -> bytes:
+    """Return :attr:`Entry.xattrs` for a file: the extended attributes that an owner can set.  Raises ``OSError`` for a shortage."""
     try:
-        if not (names := [n for n in os.listxattr(path, follow_symlinks=False) if n.startswith(("user.", "system.posix_acl_"))]):
+        if not (names := [n for n in os.listxattr(f"/proc/self/fd/{fd}") if n.startswith(("user.", "system.posix_acl_"))]):
             return b""
-        with contextlib.ExitStack() as stack:
-            stack.callback(os.close, fd := os.open(path, _PATH))
-            stack.enter_context(permitted((fd, os.R_OK)))
+        with permitted((fd, os.R_OK)):
             return bytes(msgpack.packb({os.fsencode(name): os.getxattr(f"/proc/self/fd/{fd}", name) for name in names}))
     except OSError as e:  # it is gone or another's, or the file system has none
         if shortage(e):
@@ -62,37 +58,29 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     with acting_as(user):
         for e in reversed(made.values()):
             if stat.S_ISDIR(e.mode):
-                _set_group_and_xattrs(e, e.path)  # last, so that its restored files inherit no default ACL
-                os.chmod(e.path, stat.S_IMODE(e.mode))
-                os.utime(e.path, ns=(e.mtime, e.mtime))
+                with located(e.path) as fd:
+                    _set_group_and_xattrs(e, path := b"/proc/self/fd/%d" % fd)  # last, so that its restored files inherit no default ACL
+                    os.chmod(path, stat.S_IMODE(e.mode))
+                    os.utime(path, ns=(e.mtime, e.mtime))
     return problems
 
 
 def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], Entry]) -> str:
-    name = os.path.basename(e.path)
     with contextlib.ExitStack() as stack:
         copy = None if os.path.lexists(e.path) or not stat.S_ISREG(e.mode) else copies.checked(e)
-        source = stack.enter_context(open(copy, "rb")) if copy else None
+        source = stack.enter_context(open(copy, "rb")).fileno() if copy else None
         stack.enter_context(acting_as(user))
-        stack.callback(os.close, directory := syscalls.open_directly(os.path.dirname(e.path), _PATH))
-        if not os.path.lexists(e.path):
+        directory = stack.enter_context(located(os.path.dirname(e.path)))
+        if own_files.lstat(e.path) is None:
             with contextlib.suppress(FileExistsError):  # another job has restored it just now
-                if stat.S_ISDIR(e.mode):
-                    os.mkdir(name, 0o700, dir_fd=directory)
-                elif first := made.get((e.dev, e.ino)):
-                    os.link(first.path, name, dst_dir_fd=directory, follow_symlinks=False)
-                elif stat.S_ISLNK(e.mode):
-                    os.symlink(e.target, name, dir_fd=directory)
-                elif stat.S_ISFIFO(e.mode):
-                    os.mkfifo(name, 0o600, dir_fd=directory)
-                    os.chmod(name, e.mode & 0o777, dir_fd=directory)
-                elif source is not None:
-                    _create(e, source.fileno(), directory)
-                else:
+                if not stat.S_ISDIR(e.mode) and (first := made.get((e.dev, e.ino))):
+                    with located(first.path) as fd:
+                        _link(fd, directory, os.path.basename(e.path))
+                elif not _make(e, source, directory):
                     return "the boot has removed it, and the checkpoint has no copy: the job had too much there, or the disk was full"
                 made.setdefault((e.dev, e.ino), e)
                 return ""
-        stack.callback(os.close, fd := os.open(name, _PATH, dir_fd=directory))
+        fd = stack.enter_context(located(e.path))
         if (st := os.stat(fd)).st_uid not in (e.uid, user.uid):
             return f"it belongs to user {st.st_uid} since the boot"
         if _is_placeholder(st, user) if stat.S_ISDIR(e.mode) else e.resembles(st):
@@ -100,6 +88,30 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
         # what the job has open is compared later, and a file that the boot has left is as the undo has left it
         replaced = e.use == USED and st.st_ino != e.ino
         return "another file has this name since the boot" if (replaced or stat.S_ISDIR(e.mode)) and not e.matches(fd) else ""
+
+
+def _link(fd: int, directory: int, name: bytes) -> None:
+    # fs.protected_hardlinks must still apply to another's file, and the override of a directory's mode would lift it
+    with permitted((directory, os.W_OK | os.X_OK)) if owns(fd) else contextlib.nullcontext():
+        os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory)
+
+
+def _make(e: Entry, source: int | None, directory: int) -> bool:
+    """Create ``e`` in ``directory``.  Returns False if that takes a copy, and ``source`` is none."""
+    name = os.path.basename(e.path)
+    with permitted((directory, os.W_OK | os.X_OK)):
+        if stat.S_ISDIR(e.mode):
+            os.mkdir(name, 0o700, dir_fd=directory)
+        elif stat.S_ISLNK(e.mode):
+            os.symlink(e.target, name, dir_fd=directory)
+        elif stat.S_ISFIFO(e.mode):
+            os.mkfifo(name, 0o600, dir_fd=directory)
+            os.chmod(name, e.mode & 0o777, dir_fd=directory, follow_symlinks=False)
+        elif source is not None:
+            _create(e, source, directory)
+        else:
+            return False
+    return True
 
 
 def _is_placeholder(st: os.stat_result, user: User) -> bool:
@@ -129,7 +141,7 @@ def _create(e: Entry, source: int, directory: int) -> None:
         _set_group_and_xattrs(e, fd)
         os.fchmod(fd, stat.S_IMODE(e.mode) & 0o777)
         os.utime(fd, ns=(e.mtime, e.mtime))
-        os.link(temporary, os.path.basename(e.path), src_dir_fd=directory, dst_dir_fd=directory)
+        os.link(f"/proc/self/fd/{fd}", os.path.basename(e.path), dst_dir_fd=directory)
     finally:
         os.close(fd)
         os.unlink(temporary, dir_fd=directory)

@@ -74,6 +74,26 @@ def permitted(*needs: tuple[int, int]) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def located(path: bytes) -> Iterator[int]:
+    """Provide an O_PATH descriptor of the absolute ``path``, following no symbolic link.  Raises ``OSError``.
+
+    As in :func:`permitted`, the modes of the thread's own directories are no obstacle.
+    """
+    flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+    try:
+        fd = syscalls.open_directly(path, flags)
+    except PermissionError:
+        if path == os.path.dirname(path):
+            raise
+        with located(os.path.dirname(path)) as above, permitted((above, os.X_OK)):
+            fd = os.open(os.path.basename(path), flags, dir_fd=above)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
 def owns(fd: int) -> bool:
     """Whether the calling thread has the owner's rights to a file."""
     return syscalls.setfsuid(-1) in (0, os.stat(fd).st_uid)
