@@ -260,6 +260,8 @@ def main() -> None:
         token, root, is_view=is_view, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, parts=parts,
         deputy_pid=int(given.get("--stand-in", 0)), ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
+    if questions is not None:
+        questions.known_as = server.number_owners.known_as
     if "--barrier-fd" in fds:
         server.start_barrier(socket.socket(fileno=fds["--barrier-fd"]))
     if "--relay-fd" in fds:

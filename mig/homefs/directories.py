@@ -63,18 +63,18 @@ def unnoticed(directory: int) -> Iterator[Iterator[os.DirEntry[str]]]:
         os.close(fd)
 
 
-def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> bytes:
-    """Pack as many of the next names as fit into ``size`` bytes.  With ``nodes``, each is preceded by its entry (READDIRPLUS)."""
+def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable, *, with_entries: bool) -> bytes:
+    """Pack as many of the next names as fit into ``size`` bytes.  ``with_entries``: each is preceded by its entry (READDIRPLUS)."""
     out = bytearray()
-    plus = p.ENTRY_SIZE if nodes is not None else 0
+    plus = p.ENTRY_SIZE if with_entries else 0
     while directory.sent < len(directory.names):
         n = directory.names[directory.sent]
         padding = -len(n.name) % 8
         if len(out) + plus + p.DIRENT.size + len(n.name) + padding > size:
             break
-        if nodes is not None:
+        if with_entries:
             out += bytes(plus) if n.name in (b".", b"..") else _entry(nodes, directory.node, n.name)
-        out += p.DIRENT.pack(n.ino, n.next, len(n.name), n.kind) + n.name + bytes(padding)
+        out += p.DIRENT.pack(nodes.numbers.known_as((directory.key[0], n.ino))[1], n.next, len(n.name), n.kind) + n.name + bytes(padding)
         directory.sent, directory.position = directory.sent + 1, n.next
     return bytes(out)
 

@@ -36,6 +36,15 @@ class NumberOwners:
     def __init__(self) -> None:
         self._bits: dict[int, dict[tuple[int, int], int]] = {}  # by chunk, then by owner
         self._lock = threading.Lock()
+        self.restored: Mapping[tuple[int, int], tuple[int, int]] = {}
+        """A permutation that maps each file which a restart has recreated to its first key.  Programs remember that (SQLite, rm -r)."""
+        self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
+        """Maps each file in a replica of home's tree to its key at home."""
+
+    def known_as(self, key: tuple[int, int]) -> tuple[int, int]:
+        """Return the key by which the guest knows the file ``key``, unless another file has that number."""
+        key = self.restored.get(key, key)
+        return self.origins.get(key, (key[0], key[1] + _NEW)) if self.origins else key
 
     def claim(self, number: int, owner: tuple[int, int]) -> bool:
         """Give ``number`` to ``owner``, a device and the offset of its numbers.  Returns False if it is another's."""
@@ -70,14 +79,11 @@ class InodeNumbers:
     def __init__(self, owners: NumberOwners) -> None:
         self._owners = owners
         self._taken: set[int] = set()
-        self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
-        """Maps each file in a replica of home's tree to its key at home, which a program that has it open may remember (SQLite does)."""
+        self.known_as = owners.known_as
 
     def allocate(self, key: tuple[int, int], *, is_virtual: bool = False) -> int:
         """Allocate the inode number to show for the file ``key``: home's own, unless that is another file's or the file is virtual."""
-        device, number = self.origins.get(key, key)
-        if self.origins and key not in self.origins:
-            number += _NEW
+        device, number = self.known_as(key)
         number = first = (number + _VIRTUAL * is_virtual) % (1 << 64)
         while number in self._taken or not self._owners.claim(number, (device, number - first)):
             number = (number + (os.minor(device) + 1 << _ABOVE)) % (1 << 64)
@@ -90,7 +96,7 @@ class InodeNumbers:
 
     def is_displaced(self, key: tuple[int, int], number: int) -> bool:
         """Return whether the stored file ``key`` has got ``number`` because another file has its own."""
-        return number != self.origins.get(key, key)[1] + _NEW * bool(self.origins and key not in self.origins)
+        return number != self.known_as(key)[1]
 
     def free(self, number: int) -> None:
         """Release the inode number of a file that the host has forgotten."""

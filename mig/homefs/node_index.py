@@ -123,7 +123,7 @@ class NodeIndex:
     def shown(self, key: tuple[int, int]) -> int:
         """Return the inode number that the host shows for the file ``key``."""
         node = self._by_key.get(key)
-        return key[1] if node is None else node.number
+        return self.numbers.known_as(key)[1] if node is None else node.number
 
     def _add(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, virtual: bool, lent: bool) -> Node:
         """Make or revive a node that owns the ``O_PATH`` descriptor ``fd``.  Needs the lock."""

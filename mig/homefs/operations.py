@@ -421,16 +421,16 @@ class Operations(NameOperations):
         return p.OPEN_OUT.pack(self.handles.add(OpenDirectory(fd, r.node, node.key)), 0, 0)
 
     def readdir(self, r: Request) -> bytes:
-        return self._readdir(r, None)
+        return self._readdir(r, plus=False)
 
     def readdirplus(self, r: Request) -> bytes:
-        return self._readdir(r, self.nodes)
+        return self._readdir(r, plus=True)
 
-    def _readdir(self, r: Request, plus: NodeTable | None) -> bytes:
+    def _readdir(self, r: Request, *, plus: bool) -> bytes:
         fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
         d = self.handles.directory(fh)
         directories.seek(d, offset, self.synthetic.names(d.key))
-        return directories.pack_names(d, size, plus)
+        return directories.pack_names(d, size, self.nodes, with_entries=plus)
 
     def fsyncdir(self, r: Request) -> bytes:
         fh, _ = p.FSYNC_IN.unpack_from(r.body)

@@ -128,10 +128,11 @@ class HomeServer:
         """Names of fenced mounts, which may not reconnect."""
         self.changes = DirectoryWatcher(self.mounts)
         self.unwritten = WritebackErrors(listener.unwritten)
-        programs = RunningPrograms(partial(ask_caller, EXECUTES, 0), listener.warn)
+        known_as, warn = self.number_owners.known_as, partial(listener.warn, unreliable=False)
+        programs = RunningPrograms(lambda key, then: ask_caller(EXECUTES, 0, known_as(key)[1], then), listener.warn)
         self.sharing = SharingTracker(
             self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
-            partial(check_stale_mapping, ask_caller, warn := partial(listener.warn, unreliable=False)), warn,
+            lambda key, path: check_stale_mapping(ask_caller, warn, known_as(key)[1], path), warn,
         )  # fmt: skip
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)

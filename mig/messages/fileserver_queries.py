@@ -34,6 +34,8 @@ class Used(Message, op="used", by="the file server", answered=(Answer,)):
     path: str
     pid: int
     """The PID of the process at home, or -1 if unknown."""
+    shown: int | None = None
+    """The inode number by which the guest knows the file, if that is another."""
 
 
 @record(frozen=True, kw_only=True)
@@ -82,6 +84,8 @@ class Opened(Message, op="opened", by="the file server"):
     """Device and inode."""
     path: str
     pid: int
+    shown: int | None = None
+    """The inode number by which the guest knows the file, if that is another."""
 
 
 @record(frozen=True, kw_only=True)

@@ -24,6 +24,8 @@ class QueryClient:
         self._open: dict[int, Callable[[bool], None]] = {}
         self._sending = threading.Lock()
         self._reader: threading.Thread | None = None
+        self.known_as: Callable[[Key], Key] = lambda key: key
+        """See :meth:`mig.homefs.inode_numbers.NumberOwners.known_as`."""
         self.connect(sock)
 
     def connect(self, sock: socket.socket) -> None:
@@ -38,7 +40,7 @@ class QueryClient:
 
     def ask(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
         """Ask whether the guest has mapped a file that process ``pid`` at home uses too, and therefore comes home."""
-        self._ask(Used(id=next(self._numbers), file=key, path=path, pid=pid), then)
+        self._ask(Used(id=next(self._numbers), file=key, path=path, pid=pid, shown=self._shown(key)), then)
 
     def offer(self, number: int, kind: int, then: Callable[[bool], None]) -> None:
         """Have the keeper bind a proxy for a unix socket of home's."""
@@ -58,7 +60,7 @@ class QueryClient:
 
     def opened(self, key: Key, path: str, pid: int) -> None:
         """Report that process ``pid`` at home has opened a file which the guest may have mapped."""
-        self._notify(Opened(file=key, path=path, pid=pid))
+        self._notify(Opened(file=key, path=path, pid=pid, shown=self._shown(key)))
 
     def unwritten(self, why: str) -> None:
         """Report that dirty pages of the guest could not be written back."""
@@ -71,6 +73,9 @@ class QueryClient:
     def own_pipe(self, key: Key, names: list[str]) -> None:
         """Report a named pipe that the guest may use on its host."""
         self._notify(OwnPipe(file=key, names=names))
+
+    def _shown(self, key: Key) -> int | None:
+        return None if (known := self.known_as(key)) == key else known[1]
 
     def _notify(self, news: Opened | Unwritten | Doubt | OwnPipe) -> None:
         with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends

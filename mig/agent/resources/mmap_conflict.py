@@ -208,7 +208,7 @@ class ConflictResolver:
         name = os.path.basename(m.path.removesuffix(" (deleted)"))
         await self._wait_for_move()
         sleeps = isinstance(m, fileserver_queries.Opened)
-        comes = self._is_coming or (self._can_ask and await self._has_mapped(m.file[1], name, sleeps=sleeps))
+        comes = self._is_coming or (self._can_ask and await self._has_mapped(m.shown or m.file[1], name, sleeps=sleeps))
         first = comes and not self._is_coming
         self._is_coming = self._is_coming or comes
         if comes:

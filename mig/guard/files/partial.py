@@ -50,12 +50,10 @@ class BlankFiller:
     @classmethod
     def of(cls, lacks: Lacks) -> Callable[[HomeServer, Mount], BlankFiller]:
         """Return a factory that creates this layer for each mount of a server."""
-        origins: dict[Key, Key] = {}
 
         def layer(server: HomeServer, mount: Mount) -> BlankFiller:
-            if not origins:
-                origins.update(_origins(os.readlink(f"/proc/self/fd/{server.root_fd}")))
-            mount.nodes.numbers.origins = origins
+            if not server.number_owners.origins:
+                server.number_owners.origins = _origins(os.readlink(f"/proc/self/fd/{server.root_fd}"))
             return cls(server, mount, lacks)
 
         return layer

@@ -62,7 +62,7 @@ class SharingTracker:
 
     def __init__(
         self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
-        programs: RunningPrograms, on_timeout: Callable[[int, str], None], warn: Callable[[str], None],
+        programs: RunningPrograms, on_timeout: Callable[[Key, str], None], warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
@@ -389,7 +389,7 @@ class SharingTracker:
 
     def _drop(self, key: Key, go_on: Callable[[], None], path: str) -> None:
         """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout reports ``path``, if any."""
-        self._thread.limit(once := Once(go_on), (key[1], path) if path else None)
+        self._thread.limit(once := Once(go_on), (key, path) if path else None)
         self._revoke(key, once)
 
     def _on_lease_break(self, fds: list[int], lost: bool) -> None:

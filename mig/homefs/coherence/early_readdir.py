@@ -45,7 +45,7 @@ class EarlyReaddirLayer:
             return reply
         if names := self._read(d := self._o.handles.directory(handle)):
             d.names, d.sent = names, 0
-            reply += directories.pack_names(d, MAX_BYTES, None)
+            reply += directories.pack_names(d, MAX_BYTES, self._o.nodes, with_entries=False)
             self._on_listed(d)
         attributes = self._o.nodes.attributes_ahead(r.node)  # reading may have changed the atime
         r.unique |= p.HAS_ATTRIBUTES * bool(attributes)

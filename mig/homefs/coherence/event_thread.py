@@ -15,6 +15,7 @@ from functools import partial
 
 from mig import timeouts
 from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
+from mig.homefs.guest import Key
 from mig.homefs.threads import Once
 from mig.kernel import openers
 
@@ -40,11 +41,11 @@ class EventThread:
 
     def __init__(
         self, events: openers.Openers | None, changes: DirectoryWatcher, on_event: Callable[[openers.Openers, openers.Event, Once], None],
-        on_lease_break: Callable[[list[int], bool], None], on_timeout: Callable[[int, str], None], warn: Callable[[str], None],
+        on_lease_break: Callable[[list[int], bool], None], on_timeout: Callable[[Key, str], None], warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         self._events, self._changes, self._warn = events, changes, warn
         self._on_event, self._on_lease_break, self._on_timeout = on_event, on_lease_break, on_timeout
-        self._waiting: list[tuple[float, Once, tuple[int, str] | None]] = []  # opens at home, with monotonic deadlines
+        self._waiting: list[tuple[float, Once, tuple[Key, str] | None]] = []  # opens at home, with monotonic deadlines
         self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._signals, self._mount_table = openers.signals(), os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC)
         self._poll = select.poll()
@@ -56,7 +57,7 @@ class EventThread:
         self._thread = threading.Thread(target=self._run, name="sharing", daemon=True)
         self._thread.start()
 
-    def limit(self, go_on: Once, file: tuple[int, str] | None) -> None:
+    def limit(self, go_on: Once, file: tuple[Key, str] | None) -> None:
         """Have ``go_on`` unblock an open if the host stays silent.  ``file``: the inode and path to report then.  Only for this thread."""
         self._waiting.append((time.monotonic() + timeouts.DROPPED(), go_on, file))
 

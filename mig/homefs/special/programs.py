@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from mig import timeouts
 from mig.homefs.coherence.file_state import FileState
+from mig.homefs.guest import Key
 from mig.homefs.locks.handover import Warn
 from mig.homefs.node import version
 
@@ -26,12 +27,12 @@ class RunningPrograms:
     ``ask`` queries the keeper whether the guest executes an inode. ``report`` gets a message when the guest's result is in doubt.
     """
 
-    def __init__(self, ask: Callable[[int, Callable[[bool], None]], None], report: Warn) -> None:
+    def __init__(self, ask: Callable[[Key, Callable[[bool], None]], None], report: Warn) -> None:
         self._ask, self._report = ask, report
 
     def is_running(self, use: FileState, then: Callable[[bool], None]) -> None:
         """Call ``then``, in any thread, with whether a process of the guest executes the file."""
-        self._ask(use.key[1], then)
+        self._ask(use.key, then)
 
     def opened(self, use: FileState, fd: int) -> None:
         """Note the version of a file that the guest has opened for reading, if it is executable. May block like :meth:`check`."""

@@ -190,7 +190,7 @@ class UndoLayer:
             return self._plain[op](q)
         fh, offset, size, *_ = p.READ_IN.unpack_from(q.body)
         directories.seek(d := self._o.handles.directory(fh), offset, hidden)
-        return directories.pack_names(d, size, self._o.nodes if op == p.READDIRPLUS else None)
+        return directories.pack_names(d, size, self._o.nodes, with_entries=op == p.READDIRPLUS)
 
     def _hidden(self, node: int) -> list[bytes]:
         above = self._o.nodes.get(node)
