@@ -18,6 +18,7 @@ from mig.checkpoints.files.entry import USED, Entry
 from mig.checkpoints.files.verify import Inputs
 from mig.checkpoints.home_files import user_of
 from mig.errors import CannotMove
+from mig.homefs.undo.rollback import progress
 from mig.messages import file_server as f
 
 _NAMED = 10
@@ -127,6 +128,7 @@ class JobFiles:
             entries = [Entry.from_map(m) for m in state.files or ()]
             self._left = other_jobs.left_to_others(kept, number, entries)
             lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
+            progress.record_recreated(str(kept.undo), scratch.inode_numbers(entries, user))
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large
         if reasons := verdict.fatal + ([] if force else lost + verdict.changed):

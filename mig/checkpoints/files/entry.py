@@ -46,6 +46,7 @@ class Entry(Mapped):
     target: bytes = b""
     gid: int = -1  # this and xattrs only for temporary files, and not from older versions
     xattrs: bytes = b""  # a msgpack map, with the ACLs; empty: there are none
+    shown: int = 0  # the inode number by which the job knows the file; 0: ino
 
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:

@@ -20,6 +20,7 @@ from mig.checkpoints.files.tracker import Tracker
 from mig.homefs.access_log import Table
 from mig.homefs.mount import Layer, Mount
 from mig.homefs.server import HomeServer
+from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import openers
@@ -79,6 +80,8 @@ class Recorder:
         if m.number is not None:
             self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
             self._tracker.begin_generation()
+            if m.paths is not None:  # a restart
+                self._server.number_owners.restored = progress.first_keys(f"{m.directory}/undo")
         with acting_as(self._user):
             for path in [*(m.paths or ()), *(self._made_untracked() if m.untracked else ())]:
                 self._tracker.add(os.path.realpath(path) if m.number is None else path)
@@ -129,6 +132,7 @@ class Recorder:
         entries = scratch | {path: e for path, (e, _) in held.items()}
         room, self._known = {True: BUDGET, False: BUDGET}, {}
         for e in sorted(entries.values(), key=lambda e: (not e.use, e.size)):
+            e.shown = self._server.number_owners.restored.get((e.dev, e.ino), (0, 0))[1]
             if not stat.S_ISREG(e.mode):
                 continue
             volatile = e.path in scratch

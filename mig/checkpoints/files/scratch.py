@@ -65,6 +65,13 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     return problems
 
 
+def inode_numbers(manifest: Sequence[Entry], user: User) -> dict[tuple[int, int], int]:
+    """Return the inode numbers by which the job knows its restored files, by their present device and inode."""
+    with acting_as(user):
+        found = [(e, own_files.lstat(e.path)) for e in manifest if is_volatile(e.path) and e.ino]
+    return {(st.st_dev, st.st_ino): e.shown or e.ino for e, st in found if st is not None and e.resembles(st)}
+
+
 def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], Entry]) -> str:
     with contextlib.ExitStack() as stack:
         copy = None if os.path.lexists(e.path) or not stat.S_ISREG(e.mode) else copies.checked(e)

@@ -180,16 +180,36 @@ def end(directory: str) -> None:
     with open(_path(directory), "rb") as f:
         (_, _, began), again = _HEAD.unpack(f.read(_HEAD.size)), f.read()
     if all(u.began != began for u in undone(directory)):
-        with open(_undone(directory), "ab", 0) as f:
-            size, again = f.tell(), again[: len(again) - len(again) % _AGAIN.size]
-            try:
-                write_all(f.fileno(), _ENDED.pack(began, time.time_ns(), len(again) // _AGAIN.size) + again)
-            except OSError:
-                f.truncate(size)  # the next attempt appends all of it again
-                raise
-            os.fsync(f.fileno())
+        _append(directory, began, time.time_ns(), again[: len(again) - len(again) % _AGAIN.size])
     _forget_checked(directory)
     os.unlink(_path(directory))
+
+
+def _append(directory: str, began: int, ended: int, again: bytes) -> None:
+    with open(_undone(directory), "ab", 0) as f:
+        size = f.tell()
+        try:
+            write_all(f.fileno(), _ENDED.pack(began, ended, len(again) // _AGAIN.size) + again)
+        except OSError:
+            f.truncate(size)  # the next attempt appends all of it again
+            raise
+        os.fsync(f.fileno())
+
+
+def first_keys(directory: str) -> dict[Key, Key]:
+    """Return a permutation that maps each file which a rollback has recreated to the key that it had before all rollbacks."""
+    first: dict[Key, Key] = {}
+    for u in undone(directory):
+        first |= {now: first.get(was, was) for was, now in u.again.items()}
+    return first
+
+
+def record_recreated(directory: str, numbers: dict[Key, int]) -> None:
+    """Make :func:`first_keys` give these inode ``numbers`` to files that were recreated outside of a rollback."""
+    holders = {first: now for now, first in first_keys(directory).items()}
+    again = {holders.get((now[0], number), (now[0], number)): now for now, number in numbers.items()}
+    if pairs := b"".join(_AGAIN.pack(*was, *now) for was, now in again.items() if was != now):
+        _append(directory, 0, 0, pairs)  # older than any log, so that it translates none
 
 
 def undone(directory: str) -> list[PastRollback]:
@@ -219,7 +239,8 @@ def translated(head: bytes, log: Iterable[r.Record], earlier: list[PastRollback]
 def _as_permutation(again: dict[Key, Key]) -> dict[Key, Key]:
     """Extend ``again`` to a permutation, so that no two files get the same key: a log may know a new inode as that of a deleted file."""
     changed = {was: now for was, now in again.items() if was != now}
-    free = [was for was in changed if was not in changed.values()]
+    taken = set(changed.values())
+    free = [was for was in changed if was not in taken]
     return changed | dict(zip([now for now in changed.values() if now not in changed], free, strict=False))
 
 
