@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import logging
 import os
 from typing import Any
 
@@ -12,14 +13,18 @@ from mig import timeouts
 from mig.agent.resources.fileserver_link import WHO_KILLED, FileServerLink
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses, other_jobs, removed, scratch
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, other_jobs, outdated, removed, scratch
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry
 from mig.checkpoints.files.verify import Inputs
 from mig.checkpoints.home_files import user_of
 from mig.errors import CannotMove
+from mig.homefs.undo import records
 from mig.homefs.undo.rollback import progress
 from mig.messages import file_server as f
+from mig.tasks import paced
+
+log = logging.getLogger(__name__)
 
 _NAMED = 10
 """The most files that one error names."""
@@ -36,7 +41,10 @@ class JobFiles:
         self._large: set[tuple[int, int]] = set()
         self._synced: set[bytes] = set()
         self._left: set[bytes] = set()
-        """Temporary files that other jobs restore. The job is told if it misses one."""
+        """Temporary files that other jobs restore, or whose copies are outdated. The job is told if it misses one."""
+        self._reverted: set[bytes] = set()
+        """Temporary files that were restored from outdated copies."""
+        self._scanner = outdated.Scanner(kept)
         self._inputs: Inputs | None = None
         self._offsets: dict[int, tuple[FileServerLink, dict[int, int]]] = {}
         """By checkpoint: the file server that can rewind the shared offsets to it, and what they were."""
@@ -46,6 +54,7 @@ class JobFiles:
     def rename(self, kept: CheckpointDir) -> None:
         """Continue with a new, empty directory."""
         self._kept, self._introduced, self._synced, self._inputs = kept, False, set(), None
+        self._scanner = outdated.Scanner(kept)
 
     def track_from_start(self, *, has_run: bool) -> None:
         """Have the file server track the job's files from its first move on.  ``has_run``: the job has run untracked before that."""
@@ -96,6 +105,19 @@ class JobFiles:
                 needed += map(Entry.from_map, self._kept.state(number).files or ())
         Copies(self._kept.directory / COPIES).keep_only(needed)
 
+    async def scan(self) -> None:
+        """Record which temporary files others have changed since the checkpoints."""
+        try:
+            await asyncio.to_thread(self._scanner.scan)
+        except (OSError, RuntimeError, Damaged, records.Damaged) as e:  # RuntimeError: no thread. The next scan makes up for it
+            log.warning("others' changes to its temporary files cannot be recorded: %s", e)
+
+    async def scan_periodically(self) -> None:
+        """Call :meth:`scan` until cancelled."""
+        while True:
+            async with paced(outdated.SCAN_S):
+                await self.scan()
+
     # -- restarting --------------------------------------------------------------------------------------------------------------------
 
     def check_offsets(self, number: int) -> None:
@@ -126,7 +148,8 @@ class JobFiles:
         view = self._resources.view
         if booted and not root and view is None:
             entries = [Entry.from_map(m) for m in state.files or ()]
-            self._left = other_jobs.left_to_others(kept, number, entries)
+            self._reverted, self._left = outdated.after_boot(kept, number, state.taken, entries)
+            self._left |= other_jobs.left_to_others(kept, number, entries)
             lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
             progress.record_recreated(str(kept.undo), scratch.inode_numbers(entries, user))
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
@@ -153,6 +176,10 @@ class JobFiles:
     def doubts(self) -> list[str]:
         """The warnings about inputs that :meth:`check` has accepted."""
         found = []
+        if names := sorted(path.decode(errors="replace") for path in self._reverted):
+            more = f" and {len(names) - _NAMED} more" if names[_NAMED:] else ""
+            what = f"{', '.join(names[:_NAMED])}{more}, which others had changed or deleted before the boot,"
+            found.append(f"{what} came back as of its checkpoint; check its results")
         if self._inputs is not None and (sampled := self._inputs.verdict.sampled):
             found.append(f"{', '.join(sampled)} was compared only by size, time and samples; if it has changed, rerun the job")
         if self._inputs is not None and (upgraded := self._inputs.verdict.upgraded):
@@ -168,4 +195,4 @@ class JobFiles:
 
     def on_running(self) -> None:
         """Stop verifying, because the restarted job has opened its files."""
-        self._inputs = None
+        self._inputs, self._reverted = None, set()

@@ -73,6 +73,7 @@ class Supervisor:
         """The ids of the input pipes whose writers were lost when home rebooted."""
         self._connected_at = 0.0  # wall time of the guest's last connection to a service, whose effects no undo reaches
         self._saving: asyncio.Future[None] | None = None
+        self._scanning: asyncio.Future[None] | None = None
         self._restart: asyncio.Future[None] | None = None
         self._last_failure = ""
         self._began = time.monotonic()
@@ -353,16 +354,19 @@ class Supervisor:
         g = self._guest
         if sig in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) and not g.life.is_over and g.can_restart and systemd.stopping():
             g.post(lc.HomeShutsDown())
+        self._scanning = self._scanning or self._guest.tasks.spawn(self._checkpoints.files.scan_periodically())
         return g.life.state is lc.State.SHUTTING_DOWN
 
     def _survive_shutdown(self) -> None:
-        """From now on, take a SIGTERM to the agent itself for a shutdown, at which all processes get one."""
+        """From now on, watch the files that a boot removes, and take a SIGTERM to the agent for a shutdown, at which all get one."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._guest.post, lc.HomeShutsDown())
+        self._scanning = self._scanning or self._guest.tasks.spawn(self._checkpoints.files.scan_periodically())
 
     async def shut_down(self) -> None:
         """Record an orderly shutdown beside the checkpoints and at the guard, and end the deputy."""
         log.info("this machine shuts down: the guest restarts from its last checkpoint afterwards")
         await self._resources.stop()
+        await self._checkpoints.files.scan()
         try:
             number = time.time_ns()
             await asyncio.to_thread(self._checkpoints.kept.record_shutdown, number)

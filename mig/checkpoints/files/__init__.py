@@ -6,8 +6,9 @@ Beside a job's checkpoints::
 
     accesses/7      what the job has opened since checkpoint 7 (:mod:`mig.checkpoints.files.accesses`)
     copies/DIGEST   contents of files that its checkpoints list
+    outdated        which of them others have changed since (:mod:`mig.checkpoints.files.outdated`)
 
 The list itself, the *manifest*, is part of each checkpoint's state.
 """
 
-ACCESSES, COPIES = "accesses", "copies"
+ACCESSES, COPIES, OUTDATED = "accesses", "copies", "outdated"

@@ -34,13 +34,13 @@ def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Ent
             for e in (Entry.from_map(m) for last in other.numbers()[-1:] for m in other.state(last).files or ()):
                 if e.use & USED and (own := near.get(e.path)) and (own.digest, own.target) != (e.digest, e.target):
                     claimed.add(e.path)
-            claimed.update(_changed(str(other.undo)))
+            claimed.update(changed(str(other.undo)))
     return {path for path in near if accesses.is_below(path, claimed)}
 
 
-def _changed(undo: str) -> Iterator[bytes]:
-    """Yield the paths of the files and names that were changed according to the undo log in the directory ``undo``."""
-    for number in numbers_in(undo):
+def changed(undo: str, since: int = 0) -> Iterator[bytes]:
+    """Yield the paths of the files and names that were changed after the mark ``since``, according to the undo log ``undo``."""
+    for number in (n for n in numbers_in(undo) if n >= since):
         directories: dict[int, bytes] = {}
         for record, _ in r.whole(Path(directory_of(undo, number), "log").read_bytes()):
             if isinstance(record, r.Found) and stat.S_ISDIR(record.mode):
