@@ -73,8 +73,8 @@ CLOSE_RANGE_CLOEXEC = 4
 SPLICE_F_NONBLOCK = 2
 
 PIDFD_THREAD = os.O_EXCL
-AT_FDCWD, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x2000, 0x4000
-STATX_TYPE, STATX_INO, STATX_SIZE = 1, 0x100, 0x200
+AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x100, 0x2000, 0x4000
+STATX_TYPE, STATX_INO, STATX_SIZE, STATX_BTIME = 1, 0x100, 0x200, 0x800
 
 NR_capset = 126
 NR_pivot_root = 155
@@ -263,6 +263,12 @@ def identity(path: str) -> tuple[int, int]:
 def size(path: str, *, cached: bool) -> int:
     """Return a file's size as the kernel has ``cached`` it, or else as its file server reports it now."""
     return int(struct.unpack_from("=Q", _statx(path, AT_STATX_DONT_SYNC if cached else AT_STATX_FORCE_SYNC, STATX_SIZE), 40)[0])
+
+
+def birth_time(path: str | bytes) -> int:
+    """Return when a file or symbolic link was created, in nanoseconds since 1970; 0 if its file system does not record that."""
+    mask, seconds, nanoseconds = struct.unpack_from("=I76xqI", _statx(os.fsdecode(path), AT_SYMLINK_NOFOLLOW, STATX_BTIME))
+    return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else 0
 
 
 def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:
