@@ -29,6 +29,10 @@ class Listed(NamedTuple):
     size: int
     mtime: int
     target: bytes
+    born: int = 0
+    """The birth time of the inode in the replica, or 0.  Older versions record neither this nor ``key``."""
+    key: tuple[int, int] = (0, 0)
+    """Its device and inode at home."""
 
 
 def shown_as(mode: int) -> int:

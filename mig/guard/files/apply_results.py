@@ -197,7 +197,9 @@ class ResultApplier:
     def _writable(self, number: int) -> _Opened:
         if number not in self._apart_of:
             try:
-                syscalls.access(f"/proc/self/fd/{self._file(number)}", os.W_OK)
+                # an owner can write despite the mode, which matters only if somebody has protected the file since the checkpoint
+                if not (rights.owns(fd := self._file(number)) and os.fstat(fd).st_mode == self._changes.things[number].was[0]):
+                    syscalls.access(f"/proc/self/fd/{fd}", os.W_OK)
             except PermissionError:
                 self._set_apart(number, self._changes.things[number])
             else:

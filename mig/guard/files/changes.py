@@ -17,6 +17,7 @@ from mig.checkpoints.files.marks import BLANK, shown_as
 from mig.errors import MigError
 from mig.guard.files.scan import stat_file
 from mig.guard.files.table import Entry, Table
+from mig.kernel import libc
 
 _BLANK = BLANK.encode()
 
@@ -87,13 +88,19 @@ class Layout:
 
     when: int
     inodes: list[int]
+    births: dict[int, int] = field(default_factory=dict)
+    """The birth times of the inodes that were added later; 0: unknown."""
+
+    def is_reused(self, inode: int, born: int) -> bool:
+        """Return whether a file with this number and birth time is another than the one from home, which the job has deleted."""
+        return 0 < self.births.get(inode, self.when) < born
 
 
 class _Now:
     """A scan of the tree's current state."""
 
     def __init__(self, tree: str, laid: Layout, table: Table) -> None:
-        self._since = laid.when
+        self._laid = laid
         self.was = dict[int, tuple[Entry, bytes]]()
         for entry, inode, path in zip(table.entries, laid.inodes, table.paths(), strict=True):
             self.was.setdefault(inode, (entry, path or b"/"))
@@ -128,11 +135,12 @@ class _Now:
             return known
         entry, origin = self.was.get(st.st_ino, (None, b""))
         is_same = entry is not None and stat.S_IFMT(shown_as(entry.mode)) == stat.S_IFMT(st.st_mode) and entry.target == fact.target
+        is_same = is_same and (_BLANK in fact.xattrs or not self._laid.is_reused(st.st_ino, libc.birth_time(path)))
         number = self._number[st.st_ino] = st.st_ino if is_same else -st.st_ino
         xattrs = {name: value for name, value in fact.xattrs.items() if name != _BLANK}
         self.things[number] = FileInfo(
             st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_rdev, fact.target, xattrs,
-            st.st_ctime_ns > self._since or not is_same, stat.S_ISREG(st.st_mode) and _BLANK not in fact.xattrs,
+            st.st_ctime_ns > self._laid.when or not is_same, stat.S_ISREG(st.st_mode) and _BLANK not in fact.xattrs,
             origin if is_same else b"", (entry.mode, entry.size, entry.mtime) if entry and is_same else (0, 0, 0),
         )  # fmt: skip
         return number

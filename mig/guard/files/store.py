@@ -38,6 +38,8 @@ from mig.messages import replicas
 from mig.migration import workdir
 
 _ZEROS = bytes(BLOCK)
+_DELETED = 1 << 61
+"""First number for the deleted files whose inodes a later fetch has reused."""
 
 
 class Replica:
@@ -185,10 +187,15 @@ class Replica:
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
         with contextlib.suppress(FileNotFoundError):
             records.feed((self.directory / LISTED).read_bytes())
+        names = set[tuple[int, bytes]]()
         for e in (Listed(*record) for record in records):
-            if e.inode not in places and e.above in places:
+            if e.above in places and (name := (places[e.above], e.name)) not in names and (e.born or e.inode not in places):
+                names.add(name)
+                if e.inode in places and laid.is_reused(e.inode, e.born):
+                    laid.inodes = [_DELETED + len(entries) if inode == e.inode else inode for inode in laid.inodes]
+                laid.births[e.inode] = e.born
                 places[e.inode] = len(entries)
-                entries.append(Entry(places[e.above], e.name, (0, 0), e.mode, 0, 0, e.size, 0, e.mtime, 0, e.target, False, {}))
+                entries.append(Entry(places[e.above], e.name, e.key, e.mode, 0, 0, e.size, 0, e.mtime, 0, e.target, False, {}))
                 laid.inodes.append(e.inode)
         return Table(self.table.mark, entries), laid
 

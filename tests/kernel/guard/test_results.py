@@ -156,3 +156,28 @@ def test_files_on_another_machine_that_squashes_root(job: Job) -> None:
         job.write(job.there / "result", b"result")
         assert job.come_home() == []
     assert (job.here / "result").read_bytes() == b"result"
+
+
+def test_a_new_file_is_not_taken_for_the_deleted_one_whose_inode_it_has(job: Job) -> None:
+    """Home would overwrite the old file, and so its hard link in a backup.  ext4 reuses inodes at once."""
+    names = [str(n) for n in range(20)]
+    (backup := job.root / "backup").mkdir()
+    for name in names:
+        job.write(job.here / name, b"old")
+    job.take_over(*names)
+    for name in names:
+        os.link(job.here / name, backup / name)
+        (job.there / name).unlink()
+    for name in map(str, range(200)):
+        job.write(job.there / name, b"new")
+    assert job.come_home() == []
+    assert {(job.here / name).read_text() + (backup / name).read_text() for name in names} == {"newold"}
+
+
+def test_the_job_has_written_to_its_own_read_only_file(job: Job) -> None:
+    """git and cp create such files."""
+    job.write(job.here / "result", b"old")
+    (job.here / "result").chmod(0o444)
+    job.take_over("result")
+    job.write(job.there / "result", b"new")
+    assert job.come_home() == [] and (job.here / "result").read_bytes() == b"new"
