@@ -20,16 +20,16 @@ import msgpack
 
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files import local_copies
-from mig.guard.files.store import Replica
+from mig.guard.files.origins import Origins, home_keys
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import Key
 from mig.homefs.mount import Mount
 from mig.homefs.node import Node
-from mig.homefs.operations import Deferred, Request
+from mig.homefs.operations import RENAME_EXCHANGE, Deferred, Request
 from mig.homefs.server import HomeServer
-from mig.kernel import syscalls
+from mig.kernel import libc, syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
 """A function that reports a missing path.  Its callback runs in any thread: with True when the file has arrived, False if the guest
@@ -46,6 +46,7 @@ class BlankFiller:
         self._whole = set[int]()
         """Nodes of directories that are known to be complete."""
         self._filling = threading.Lock()
+        self._snapshot: Origins | None = None
 
     @classmethod
     def of(cls, lacks: Lacks) -> Callable[[HomeServer, Mount], BlankFiller]:
@@ -53,7 +54,7 @@ class BlankFiller:
 
         def layer(server: HomeServer, mount: Mount) -> BlankFiller:
             if not server.number_owners.origins:
-                server.number_owners.origins = _origins(os.readlink(f"/proc/self/fd/{server.root_fd}"))
+                server.number_owners.origins = home_keys(os.readlink(f"/proc/self/fd/{server.root_fd}"))
             return cls(server, mount, lacks)
 
         return layer
@@ -65,6 +66,7 @@ class BlankFiller:
             p.OPEN: self._opens(table[p.OPEN]), p.SETATTR: self._resizes(table[p.SETATTR]), p.LISTXATTR: self._lists(table[p.LISTXATTR]),
             p.GETXATTR: _hidden(table[p.GETXATTR], p.XATTR_IN.size), p.SETXATTR: _hidden(table[p.SETXATTR], p.XATTR_IN.size),
             p.REMOVEXATTR: _hidden(table[p.REMOVEXATTR], 0),
+            **{op: self._removes(op, table[op]) for op in (p.RMDIR, p.RENAME, p.RENAME2)},
         }  # fmt: skip
 
     # -- requests --------------------------------------------------------------------------------------------------------------------
@@ -82,6 +84,27 @@ class BlankFiller:
             return do(q)
 
         return looks
+
+    def _removes(self, op: int, do: Do) -> Do:
+        """Wrap a handler that removes or replaces a directory only if that is empty, as any blank seems to be."""
+
+        def removes(q: Request) -> bytes | int | Deferred:
+            above, at = q.node, 0
+            if op == p.RENAME2 and p.U32.unpack_from(q.body, p.U64.size)[0] & RENAME_EXCHANGE:
+                return do(q)
+            if op != p.RMDIR:
+                above, at = p.U64.unpack_from(q.body)[0], p.U64.size + 8 * (op == p.RENAME2)
+                at += len(p.name_at(q.body, at)) + 1
+            try:
+                st = os.lstat(p.name_at(q.body, at), dir_fd=self._nodes.get(above).fd)
+            except (FileNotFoundError, PermissionError):
+                return do(q)
+            if stat.S_ISDIR(st.st_mode) and (number := self._nodes.number((st.st_dev, st.st_ino))):  # the host has looked it up
+                if (made := _mark(node := self._nodes.get(number))) is not None and not self._fill(node, made):
+                    return self._wait(removes, q, self._path(node))
+            return do(q)
+
+        return removes
 
     def _opens(self, do: Do) -> Do:
         def opens(q: Request) -> bytes | int | Deferred:
@@ -131,10 +154,16 @@ class BlankFiller:
         return os.path.dirname(self._root) + b"/" + os.fsencode(name)
 
     def _path(self, node: Node) -> bytes:
-        """Return the node's path as it is at home."""
+        """Return a blank's path at home.  Its present path may be another file's there."""
         with syscalls.as_root():
-            path = os.fsencode(os.readlink(f"/proc/self/fd/{node.fd}"))
-        return path.removeprefix(self._root) or b"/"
+            if (path := self._origins().paths.get(node.key[1])) is None:  # an older version has not recorded it
+                path = os.readlink(b"/proc/self/fd/%d" % node.fd).removeprefix(self._root)
+        return path or b"/"
+
+    def _origins(self) -> Origins:
+        if self._snapshot is None or self._snapshot.is_stale:
+            self._snapshot = Origins(os.fsdecode(self._root))
+        return self._snapshot
 
     def _fill(self, node: Node, made: bytes) -> bool:
         """Fill a blank from this node's own disk or from a later fetch.  Returns False if neither has the same file."""
@@ -156,15 +185,38 @@ class BlankFiller:
         path, (size, mode, mtime) = self._path(node), MADE.unpack(made)
         if node.regular and (fd := local_copies.opened(path, size=size, mode=mode, mtime=mtime)) >= 0:
             return functools.partial(_copy, fd, size)
-        for tree in sorted(glob.glob(self._beside(MORE) + b"/*/tree"), reverse=True):
+        for laid in sorted(glob.glob(self._beside(MORE) + b"/*/laid"), reverse=True):
+            tree = os.path.dirname(laid) + b"/tree"
             try:
                 fd = syscalls.open_directly(tree + path, os.O_RDONLY | os.O_CLOEXEC)
             except OSError:
                 continue
             if _mark_of(fd) is None and (not node.regular or os.fstat(fd).st_size == size):
-                return functools.partial(_copy, fd, size) if node.regular else functools.partial(_list, fd, self._beside(LISTED))
+                return functools.partial(_copy, fd, size) if node.regular else functools.partial(self._list, fd, tree, node)
             os.close(fd)
         return None
+
+    def _list(self, source: int, tree: bytes, node: Node, path: str) -> None:
+        """Create blanks in the directory ``node`` for the entries of ``source`` in the fetched ``tree``, and record them."""
+        listed, first = list[bytes](), dict[Key, str]()
+        try:
+            origins, keys = self._origins(), home_keys(os.fsdecode(tree))
+            for name in os.listdir(source):
+                st, to = os.lstat(there := f"/proc/self/fd/{source}/{name}"), f"{path}/{name}"
+                key, is_regular = keys[st.st_dev, st.st_ino], stat.S_ISREG(st.st_mode)
+                if is_regular and first.setdefault(key, to) != to:
+                    with contextlib.suppress(FileExistsError):  # of an earlier try
+                        os.link(first[key], to)
+                elif not (is_regular and origins.link(key, st, node.fd, name)):
+                    _make_blank(there, st, to)
+                target = os.fsencode(os.readlink(to)) if stat.S_ISLNK(st.st_mode) else b""
+                inode, born = os.lstat(to).st_ino, libc.birth_time(to)
+                record = Listed(node.key[1], os.fsencode(name), inode, st.st_mode, st.st_size, st.st_mtime_ns, target, born, key)
+                listed.append(msgpack.packb(record))
+            with open(self._beside(LISTED), "ab") as f:
+                f.write(b"".join(listed))
+        finally:
+            os.close(source)
 
     def _is_whole(self, node: Node) -> None:
         with syscalls.as_root(), self._log.own_change(node.key, node.fd):
@@ -218,13 +270,6 @@ def _now(reply: bytes | int | Deferred) -> bytes:
     return reply
 
 
-def _origins(root: str) -> dict[Key, Key]:
-    """Map the key of each file in the tree to its key at home."""
-    store = Replica(os.path.dirname(root))
-    device = os.stat(root).st_dev
-    return {(device, inode): entry.key for entry, inode in zip(store.table.entries, store.laid().inodes, strict=True)}
-
-
 def _copy(source: int, size: int, path: str) -> None:
     to = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
@@ -234,36 +279,23 @@ def _copy(source: int, size: int, path: str) -> None:
         os.close(source)
 
 
-def _list(source: int, notes: bytes, path: str) -> None:
-    """Create blanks in the directory ``path`` for the entries of ``source``, and append :class:`Listed` records to the file ``notes``."""
-    above, listed = os.stat(path).st_ino, list[bytes]()
-    there = f"/proc/self/fd/{source}"
-    try:
-        for name in os.listdir(source):
-            st, to = os.lstat(f"{there}/{name}"), f"{path}/{name}"
-            with contextlib.suppress(FileExistsError):  # of an earlier try
-                if stat.S_ISDIR(st.st_mode):
-                    os.mkdir(to)
-                elif stat.S_ISLNK(st.st_mode):
-                    os.symlink(os.readlink(f"{there}/{name}"), to)
-                else:
-                    os.mknod(to, st.st_mode)
-            if stat.S_ISREG(st.st_mode):
-                os.truncate(to, st.st_size)
-            os.chown(to, st.st_uid, st.st_gid, follow_symlinks=False)
-            if stat.S_ISREG(st.st_mode) or stat.S_ISDIR(st.st_mode):
-                for attribute in os.listxattr(f"{there}/{name}"):
-                    os.setxattr(to, attribute, os.getxattr(f"{there}/{name}", attribute))
-                os.setxattr(to, BLANK, MADE.pack(st.st_size, st.st_mode, st.st_mtime_ns))
-                os.chmod(to, st.st_mode & 0o7777)
-            os.utime(to, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=False)
-            target = os.fsencode(os.readlink(to)) if stat.S_ISLNK(st.st_mode) else b""
-            record = Listed(above, os.fsencode(name), os.lstat(to).st_ino, st.st_mode, st.st_size, st.st_mtime_ns, target)
-            listed.append(msgpack.packb(record))
-        with open(notes, "ab") as f:
-            f.write(b"".join(listed))
-    finally:
-        os.close(source)
+def _make_blank(source: str, st: os.stat_result, to: str) -> None:
+    with contextlib.suppress(FileExistsError):  # of an earlier try
+        if stat.S_ISDIR(st.st_mode):
+            os.mkdir(to)
+        elif stat.S_ISLNK(st.st_mode):
+            os.symlink(os.readlink(source), to)
+        else:
+            os.mknod(to, st.st_mode)
+    if stat.S_ISREG(st.st_mode):
+        os.truncate(to, st.st_size)
+    os.chown(to, st.st_uid, st.st_gid, follow_symlinks=False)
+    if stat.S_ISREG(st.st_mode) or stat.S_ISDIR(st.st_mode):
+        for attribute in os.listxattr(source):
+            os.setxattr(to, attribute, os.getxattr(source, attribute))
+        os.setxattr(to, BLANK, MADE.pack(st.st_size, st.st_mode, st.st_mtime_ns))
+        os.chmod(to, st.st_mode & 0o7777)
+    os.utime(to, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=False)
 
 
 def _mark(node: Node) -> bytes | None:

@@ -1,0 +1,58 @@
+"""Relate the files in a guard's tree to those at home, whatever names the job has given them since the takeover."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from mig.checkpoints.files.marks import LISTED
+from mig.guard.files.store import Replica
+from mig.guard.files.table import Key
+from mig.kernel import libc
+
+
+def home_keys(tree: str) -> dict[Key, Key]:
+    """Map the key of each file that was laid out in ``tree`` to its key at home."""
+    store, device = Replica(os.path.dirname(tree)), os.stat(tree).st_dev
+    return {(device, inode): entry.key for entry, inode in zip(store.table.entries, store.laid().inodes, strict=True)}
+
+
+class Origins:
+    """A snapshot of what has come from home into ``tree``.  Needs root."""
+
+    def __init__(self, tree: str) -> None:
+        self._tree = tree
+        self._size = self._listed_size()
+        table, self._laid = Replica(os.path.dirname(tree)).given()
+        self.paths = dict(zip(self._laid.inodes, table.paths(), strict=True))
+        """A path at home for each inode of the tree."""
+        self._inodes = {(e.key, e.mode, e.size, e.mtime): inode for e, inode in zip(table.entries, self._laid.inodes, strict=True)}
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a directory has been filled since the snapshot."""
+        return self._size != self._listed_size()
+
+    def _listed_size(self) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            return os.stat(os.path.join(os.path.dirname(self._tree), LISTED)).st_size
+        return 0
+
+    def link(self, key: Key, st: os.stat_result, directory: int, name: str) -> bool:
+        """If the tree has home's file ``key``, whose attributes there are ``st``, give it a further name and return True."""
+        if (inode := self._inodes.get((key, st.st_mode, st.st_size, st.st_mtime_ns))) is None:
+            return False
+        for path in self._candidates(inode):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError), contextlib.ExitStack() as held:  # the job runs
+                held.callback(os.close, fd := os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+                if os.stat(fd).st_ino == inode and not self._laid.is_reused(inode, libc.birth_time(path)):
+                    if os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._tree}/"):  # not through a symbolic link of the job's
+                        with contextlib.suppress(FileExistsError):  # of an earlier try
+                            os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory)
+                        return True
+        return False
+
+    def _candidates(self, inode: int) -> Iterator[str]:
+        yield self._tree + os.fsdecode(self.paths[inode])
+        yield from (f"{directory}/{name}" for directory, _, names in os.walk(self._tree) for name in names)

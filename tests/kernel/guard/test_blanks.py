@@ -1,0 +1,58 @@
+"""After a takeover, a job renames and removes files and directories of which its guard has only the names."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from mig import wire
+from mig.checkpoints.disk import About, CheckpointDir
+from mig.guard.files.store import Replica
+from mig.kernel.ready import readable
+from tests.support.kernel.guard_trial import brought_home, copied, fetched
+from tests.support.kernel.homefs_host import Home, Host, home, host
+
+__all__ = ["home", "host"]
+
+FILES = """
+    os.makedirs("tree/far/away/full"); os.chmod("tree", 0o700); os.chdir("tree/far/away")
+    for name in ("a", "b", "full/c"): open(name, "w").write(name)
+    os.link("a", "full/link")
+"""
+CASES = {
+    "renamed file": ('os.rename("b", "a"); say(open("a").read())', "b"),
+    "renamed directory": ('os.rename("full", "other"); say(open("other/c").read())', "full/c"),
+    "rmdir": ('say(fails(os.rmdir, "full"))', "ENOTEMPTY"),
+    "replaced directory": ('os.mkdir("new"); say(fails(os.rename, "new", "full"))', "ENOTEMPTY"),
+    "hard link": ('open("a", "w").write("new"); say(open("full/link").read())', "new"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
+    code, expected = CASES[case]
+    home.run(FILES)
+    with tempfile.TemporaryDirectory(prefix="mig-guard-") as kept:
+        CheckpointDir(Path(kept)).open(About(1, 1, "", "job", 0, 0))
+        home.ask("note use", file=f"{kept}/used")
+        host.run('os.stat("tree")')
+        home.ask("mark", number=0, directory=f"{kept}/undo")
+        copied(store := Replica(f"{kept}/guard"), kept, 0, "/")
+        home.ask("forget marks", before=-1)
+        store.lay_out(tree := Path(kept, "guard/tree"))
+        guard = Home(here=home.here, asks=True, more=["--root", str(tree), "--partial"])
+        try:
+            job, fetches = guard.host().start(f'os.chdir("tree/far/away"); {code}'), 0
+            while job.poll() is None:
+                if readable(guard.questions, seconds=0.02):
+                    question, fetches = wire.recv(guard.questions), fetches + 1
+                    fetched(store, kept)
+                    wire.send(guard.questions, id=question["id"], comes=question["op"] == "lacks" and fetches < 10)
+            assert job.communicate() == (f"{expected}\n", "") and fetches
+        finally:
+            guard.end()
+        assert brought_home(store, tree, kept, "/") == []
+        assert sorted(os.listdir(away := f"{home.here}/tree/far/away")) == sorted(os.listdir(f"{tree}{away}"))
