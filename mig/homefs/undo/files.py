@@ -6,7 +6,6 @@ import contextlib
 import errno
 import functools
 import os
-import shutil
 import stat
 from collections.abc import Iterator
 
@@ -136,9 +135,12 @@ def copy(source: int, directory: int | None, name: bytes) -> None:
         os.mknod(name, stat.S_IFMT(st.st_mode) | 0o600, st.st_rdev, dir_fd=directory)
     else:
         made = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
-        with open(made, "wb") as to, open(source, "rb", closefd=False) as contents:
-            shutil.copyfileobj(contents, to, 1 << 20)
-            to.flush()
+        with open(made, "wb", buffering=0) as to:
+            at = 0
+            while (at := at + hole(source, at, st.st_size)) < st.st_size and (data := pread_all(source, 1 << 20, at)):
+                pwrite_all(made, data, at)
+                at += len(data)
+            to.truncate(st.st_size)
             os.fsync(made)
 
 
