@@ -10,6 +10,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME
 from tests.support.faults.checkpointed_job import restart_home
 from tests.support.faults.script_job import Script
+from tests.support.lab.helpers import GUESTS
 
 DATABASE = """/usr/bin/python3 -Sc '
 import os, sqlite3, time
@@ -49,3 +50,37 @@ def test_temporary_files_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> N
     assert [job.result() for job in jobs] == ["[(1,), (2,)]\n", "0\none\n", "kept own\n"]
     (error,), (warning,) = lab.events(HOME, kind="error"), (e for e in lab.events(HOME, kind="recover") if "/tmp/queue" in e["reason"])
     assert "it looked for /tmp/queue/deleted" in error["error"] and "/tmp/queue/taken" in warning["reason"]
+
+
+@pytest.mark.long
+def test_a_write_through_a_hard_link_that_the_boot_has_removed_stops_it(own_lab: Callable[..., LabUnderTest]) -> None:
+    """The undo cannot find the file's other name."""
+    lab = own_lab("--set", "auto=none", nodes=2)
+    job = Script(lab, "linked", "cat /tmp/log; step a; echo one >> /tmp/log; step b", "-h", setup="touch log; ln log /tmp/log")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    restart_home(lab)
+    event = lab.wait_for(lambda: lab.events(HOME, kind="recover"), "home has decided")[0]
+    assert event["outcome"] == "failed" and "/tmp/log: " in event["reason"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("top", ["/tmp", "/var/tmp"])
+def test_random_file_operations_give_the_undisturbed_result(own_lab: Callable[..., LabUnderTest], top: str) -> None:
+    """It restarts twice from one checkpoint: its host fails, and home reboots."""
+    lab, program = own_lab("--set", "auto=none", nodes=2), f"/usr/bin/python3 -S {GUESTS}/random_files.py"
+    expected = lab.run(HOME, f"{program} {top}/undisturbed 20 12", 1000, check=True).stdout
+    job = Script(lab, "random", f"{program} {top}/tree 20 12 > result 2>&1; : > done", "-j", "n2")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.kill_host()
+    assert lab.wait_for(lambda: lab.events(HOME, kind="recover"), "it is restarted")[0]["outcome"] == "stored"
+    job.at("b")
+    restart_home(lab)
+    job.go("b", "c")
+    assert job.result() == expected
+    assert "check its results" not in lab.events(HOME, kind="recover")[0]["reason"]

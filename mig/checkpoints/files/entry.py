@@ -47,12 +47,13 @@ class Entry(Mapped):
     gid: int = -1  # this and xattrs only for temporary files, and not from older versions
     xattrs: bytes = b""  # a msgpack map, with the ACLs; empty: there are none
     shown: int = 0  # the inode number by which the job knows the file; 0: ino
+    links: int = 0  # st_nlink; 0 from older versions
 
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:
         """Return an entry with the attributes ``st`` and no digest."""
         ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > SETTLE_NS else 0
-        return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use)
+        return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use, links=st.st_nlink)
 
     @classmethod
     def settled(cls, path: bytes, fd: int, use: int = 0) -> Entry:

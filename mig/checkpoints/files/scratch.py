@@ -7,13 +7,14 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Container, Sequence
 
 import msgpack
 
 from mig.checkpoints.files import own_files
 from mig.checkpoints.files.copies import Copies
-from mig.checkpoints.files.entry import LISTING, USED, Entry, chunks
+from mig.checkpoints.files.entry import APPENDED, LISTING, USED, WRITTEN, Entry, chunks
 from mig.homefs.undo.rollback.rights import User, acting_as, located, owns, permitted
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel.fullio import write_all
@@ -63,6 +64,20 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
                     os.chmod(path, stat.S_IMODE(e.mode))
                     os.utime(path, ns=(e.mtime, e.mtime))
     return problems
+
+
+def split_links(manifest: Sequence[Entry], changed: Container[tuple[int, int]]) -> dict[bytes, str]:
+    """Return a message for each removed file that the job writes to or has ``changed``, and that has a name outside its temporary files.
+
+    The undo has not found that name, and a restored copy would not be linked to it.
+    """
+    files = [e for e in manifest if stat.S_ISREG(e.mode) and is_volatile(e.path)]
+    names = Counter((e.dev, e.ino) for e in files)
+    return {
+        e.path: f"{e.name}: the boot has removed it, and the job's writes to it also reach a hard link elsewhere"
+        for e in files
+        if e.links > names[e.dev, e.ino] and (e.use & (WRITTEN | APPENDED) or (e.dev, e.ino) in changed) and not os.path.lexists(e.path)
+    }
 
 
 def inode_numbers(manifest: Sequence[Entry], user: User) -> dict[tuple[int, int], int]:

@@ -84,7 +84,7 @@ class History:
         self.kept: dict[Key, tuple[int, int, bytes]] = {}
         """Generation and number under which each deleted file is kept, and its path."""
         self.renamed: list[tuple[Key, bytes]] = []
-        """Each file that the guest has renamed, with the path that it had then."""
+        """Each file that the guest has renamed and not created, with the path that it had then."""
         self.conflicts: dict[bytes, str] = {}
         """The changes that others made between two changes of the guest, as a message for each path."""
         self.directories: set[Directory] = set()
@@ -306,7 +306,7 @@ class History:
         step.into = into = self._directories[rename.new_directory]
         self._must_be(into, rename.new_name, rename.replaced or NOTHING)
         sources = [(rename.key, step.place, rename.name), (rename.replaced or NOTHING, into, rename.new_name)][: 1 + rename.exchange]
-        self.renamed += [(key, path_of(place, name)) for key, place, name in sources if key != NOTHING]
+        self.renamed += [(key, path_of(place, name)) for key, place, name in sources if key not in self._new and key != NOTHING]
         moved = step.place.take(rename.name) if rename.is_directory else None
         replaced_one = into.take(rename.new_name) if rename.replaced_directory else None
         within = moved and into.is_in(moved)

@@ -23,10 +23,10 @@ def moved_in(history: History) -> list[str]:
     """Return a conflict for each file that the guest moved from a persistent directory into one that a reboot has emptied.  No copy of
     it exists.
     """
-    made = {step.made for step in history.steps}
-    now = {key: path_of(*name) for name, key in history.names.items()}
+    now = ((key, path_of(*name)) for name, key in history.names.items())
+    lost = {key: path for key, path in now if is_volatile(path) and not os.path.lexists(path)}
     return [
         f"{os.fsdecode(path)}: the job had moved it to {os.fsdecode(to)}, which the boot has removed"
         for key, path in history.renamed
-        if key not in made and not is_volatile(path) and is_volatile(to := now.get(key, b"")) and not os.path.lexists(to)
+        if not is_volatile(path) and (to := lost.get(key))
     ]

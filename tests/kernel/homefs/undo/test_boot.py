@@ -2,11 +2,36 @@
 
 from __future__ import annotations
 
+import os
+import stat
+from pathlib import Path
+
 import pytest
 
+from mig.homefs.undo import files
+from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback import volatile_dirs
+from mig.homefs.undo.rollback.history import History
 from tests.support.kernel.boot_trial import trial
 
 
 @pytest.mark.parametrize("seed", [5, 9, 10, 13, 23, 193])
 def test_random_changes(seed: int) -> None:
     assert trial(seed) == []
+
+
+def test_a_file_that_was_moved_into_tmp_is_missed_although_it_has_another_name() -> None:
+    history, key = History(b"/log"), (1, 9)
+    paths = (b"/var/tmp", b"/tmp/mig-removed")
+    found = [r.Found(n, (1, n), stat.S_IFDIR, 0, 0, 0, 0, 0, 0, 2, path, {}) for n, path in enumerate(paths, 1)]
+    changes = r.Rename(1, b"input", 2, b"input", key, False, None, False, 0, False), r.Link(1, b"other", key)
+    history.add(0, [*found, *changes], lambda _: r.Seen(0, 0, 0), None)
+    assert [line.partition(":")[0] for line in volatile_dirs.moved_in(history)] == ["/var/tmp/input"]
+
+
+def test_the_copy_of_a_deleted_file_keeps_its_holes(tmp_path: Path) -> None:
+    with open(tmp_path / "sparse", "w+b") as f:
+        os.pwrite(f.fileno(), b"data", 8 << 20)
+        f.truncate(16 << 20)
+        files.copy(f.fileno(), None, bytes(copy := tmp_path / "copy"))
+    assert copy.read_bytes() == (tmp_path / "sparse").read_bytes() and copy.stat().st_blocks * 512 < 2 << 20
