@@ -46,11 +46,11 @@ class Origins:
         for path in self._candidates(inode):
             with contextlib.suppress(FileNotFoundError, NotADirectoryError), contextlib.ExitStack() as held:  # the job runs
                 held.callback(os.close, fd := os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
-                if os.stat(fd).st_ino == inode and not self._laid.is_reused(inode, libc.birth_time(path)):
-                    if os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._tree}/"):  # not through a symbolic link of the job's
-                        with contextlib.suppress(FileExistsError):  # of an earlier try
-                            os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory)
-                        return True
+                is_same = os.stat(fd).st_ino == inode and not self._laid.is_reused(inode, libc.birth_time(path))
+                if is_same and os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._tree}/"):  # not through a symbolic link of the job's
+                    with contextlib.suppress(FileExistsError):  # of an earlier try
+                        os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory)
+                    return True
         return False
 
     def _candidates(self, inode: int) -> Iterator[str]:

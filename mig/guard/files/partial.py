@@ -99,9 +99,9 @@ class BlankFiller:
                 st = os.lstat(p.name_at(q.body, at), dir_fd=self._nodes.get(above).fd)
             except (FileNotFoundError, PermissionError):
                 return do(q)
-            if stat.S_ISDIR(st.st_mode) and (number := self._nodes.number((st.st_dev, st.st_ino))):  # the host has looked it up
-                if (made := _mark(node := self._nodes.get(number))) is not None and not self._fill(node, made):
-                    return self._wait(removes, q, self._path(node))
+            number = stat.S_ISDIR(st.st_mode) and self._nodes.number((st.st_dev, st.st_ino))  # the host has looked it up
+            if number and (made := _mark(node := self._nodes.get(number))) is not None and not self._fill(node, made):
+                return self._wait(removes, q, self._path(node))
             return do(q)
 
         return removes
