@@ -124,7 +124,7 @@ def trial(seed: int) -> str:
             wrong += [
                 f"{mark}: {p!r} was {str(was.get(p))[:150]}, is {str(now.get(p))[:150]}" for p in was | now if was.get(p) != now.get(p)
             ]
-        return "\n".join(wrong + [name for name in os.listdir(log) if name not in ("0", "undone") and not name.startswith("safe-")])
+        return "\n".join(wrong + [name for name in os.listdir(log) if name != "0" and not name.startswith(("safe-", "undone", "devices"))])
     finally:
         shutil.rmtree(top)
         shutil.rmtree(log)

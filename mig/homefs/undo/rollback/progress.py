@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 import time
@@ -22,6 +21,8 @@ _HEAD = Struct("=qqq")  # the mark; steps that are undone, or FINISHED; when it 
 _ENDED = Struct("=qqq")  # when it began and ended; how many of _AGAIN follow
 _AGAIN = Struct("=QQQQ")  # a file, and what came back in its place; or GONE
 FINISHED = -1
+DEVICES = "devices"
+"""See :mod:`mig.homefs.undo.rollback.renumbering`."""
 GONE: Key = (0, 0)
 NOBODY: Key = (0, 1)
 
@@ -201,7 +202,7 @@ def first_keys(directory: str) -> dict[Key, Key]:
     first: dict[Key, Key] = {}
     for u in undone(directory):
         first |= {now: first.get(was, was) for was, now in u.again.items()}
-    return first
+    return {now: was for now, was in first.items() if now != was}
 
 
 def record_recreated(directory: str, numbers: dict[Key, int]) -> None:
@@ -247,8 +248,8 @@ def _as_permutation(again: dict[Key, Key]) -> dict[Key, Key]:
 def forget(directory: str) -> None:
     """Remove the records of completed rollbacks, once no marks are left."""
     _forget_checked(directory)
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(_undone(directory))
+    for path in (Path(_undone(directory)), Path(directory, DEVICES)):
+        path.unlink(missing_ok=True)
 
 
 def _undone(directory: str) -> str:

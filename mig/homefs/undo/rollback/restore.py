@@ -21,7 +21,7 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
-from mig.homefs.undo.rollback import progress, retained_dirs, volatile_dirs
+from mig.homefs.undo.rollback import progress, renumbering, retained_dirs, volatile_dirs
 from mig.homefs.undo.rollback.conflicts import ConflictCheck
 from mig.homefs.undo.rollback.history import History, Look
 from mig.homefs.undo.rollback.progress import Progress
@@ -66,6 +66,7 @@ def undo(
         return Result([f"there is no mark {to}"])
     if begun is None and not trust and (why := _damaged(directory, numbers)):
         return Result(why)
+    renumbering.follow(directory, user)
     result = Result()
     with contextlib.ExitStack() as held:
         held.callback((tree := Tree(root)).close)
@@ -93,6 +94,7 @@ def undo(
                 progress.note_checked(directory, {}, stopped := f"{e}; some of the job's other files are put back already")
                 return Result([stopped])
             result = Result([], work.files, work.bytes)
+            renumbering.note(directory, {now[0] for now in steps.again.values()}, (place.path() for place in history.directories), user)
             if lasting:
                 _write_out(history, os.stat(directory).st_dev)
             steps.finished()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from pathlib import Path
@@ -10,9 +11,12 @@ import pytest
 
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
-from mig.homefs.undo.rollback import volatile_dirs
+from mig.homefs.undo.rollback import progress, renumbering, volatile_dirs
 from mig.homefs.undo.rollback.history import History
+from mig.homefs.undo.rollback.rights import ROOT
+from mig.kernel import libc
 from tests.support.kernel.boot_trial import trial
+from tests.support.kernel.squashed import private_mounts
 
 
 @pytest.mark.parametrize("seed", [5, 9, 10, 13, 23, 193])
@@ -35,3 +39,17 @@ def test_the_copy_of_a_deleted_file_keeps_its_holes(tmp_path: Path) -> None:
         f.truncate(16 << 20)
         files.copy(f.fileno(), None, bytes(copy := tmp_path / "copy"))
     assert copy.read_bytes() == (tmp_path / "sparse").read_bytes() and copy.stat().st_blocks * 512 < 2 << 20
+
+
+def test_a_recreated_file_keeps_its_number_when_its_device_gets_another(tmp_path: Path) -> None:
+    (top := tmp_path / "mount").mkdir()
+    with private_mounts(), contextlib.ExitStack() as mounts:
+        for boot in range(3):
+            libc.mount("tmpfs", str(top), "tmpfs", 0, "")
+            mounts.callback(libc.umount2, str(top), libc.MNT_DETACH)
+            device = top.stat().st_dev
+            if not boot:
+                progress.record_recreated(str(tmp_path), {(device, 8): 7})
+                renumbering.note(str(tmp_path), {device}, [bytes(top)], ROOT)
+            renumbering.follow(str(tmp_path), ROOT)
+            assert progress.first_keys(str(tmp_path)) == {(device, 8): (device, 7), (device, 7): (device, 8)}
