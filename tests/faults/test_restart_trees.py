@@ -12,9 +12,9 @@ from tests.support.faults.checkpointed_job import restart_home
 from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import GUESTS
 
-DATABASE = """/usr/bin/python3 -Sc '
+DATABASE = """mkdir /tmp/sql; /usr/bin/python3 -Sc '
 import os, sqlite3, time
-db = sqlite3.connect("/tmp/db", isolation_level=None)
+db = sqlite3.connect("/tmp/sql/db", isolation_level=None)
 db.execute("create table t as select 1")
 open("at-a", "w").close()
 while not os.path.exists("go-a"): time.sleep(0.1)

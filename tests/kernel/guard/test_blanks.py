@@ -14,6 +14,7 @@ from mig.guard.files.store import Replica
 from mig.kernel.ready import readable
 from tests.support.kernel.guard_trial import brought_home, copied, fetched
 from tests.support.kernel.homefs_host import Home, Host, home, host
+from tests.support.waiting import some
 
 __all__ = ["home", "host"]
 
@@ -31,7 +32,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", some(zip(CASES), ("renamed file",), others=pytest.mark.thorough))
 def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
     code, expected = CASES[case]
     home.run(FILES)
