@@ -354,7 +354,6 @@ class Supervisor:
         g = self._guest
         if sig in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) and not g.life.is_over and g.can_restart and systemd.stopping():
             g.post(lc.HomeShutsDown())
-        self._scanning = self._scanning or self._guest.tasks.spawn(self._checkpoints.files.scan_periodically())
         return g.life.state is lc.State.SHUTTING_DOWN
 
     def _survive_shutdown(self) -> None:

@@ -166,10 +166,8 @@ class Rollback:
     def _found(self, step: Step, found: r.Found) -> None:
         """Restore the contents and attributes in ``found``.  All later steps are undone, so the file is at its old path."""
         name = step.place, step.name
-        if (
-            self._booted and step.name and self._tree.key(*name) != self._now(found.key)
-        ):  # a boot may have removed only this one of its names
-            name = self._find(found.key) or name
+        if self._booted and step.name and self._tree.key(*name) != self._now(found.key):
+            name = self._find(found.key) or name  # the boot may have removed only one of its names
         with self._tree.opened(*name, self._now(found.key)) as fd:
             if fd < 0:
                 return  # it had no name at the mark, and is not open any more
