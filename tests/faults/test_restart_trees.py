@@ -12,9 +12,9 @@ from tests.support.faults.checkpointed_job import restart_home
 from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import GUESTS
 
-DATABASE = """mkdir /tmp/sql; /usr/bin/python3 -Sc '
+DATABASE = """/usr/bin/python3 -Sc '
 import os, sqlite3, time
-db = sqlite3.connect("/tmp/sql/db", isolation_level=None)
+db = sqlite3.connect("/tmp/db", isolation_level=None)
 db.execute("create table t as select 1")
 open("at-a", "w").close()
 while not os.path.exists("go-a"): time.sleep(0.1)
@@ -36,6 +36,7 @@ echo $(cat kept mine deleted changed taken) > $D/result; : > $D/done
 def test_temporary_files_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
     """SQLite refuses to write to a file whose inode number has changed.  What others have deleted or changed does not come back."""
     lab = own_lab("--set", "auto=none", nodes=2)
+    lab.run(HOME, "touch /tmp/unrelated", 1000, check=True)
     lab.run(HOME, "mkdir /tmp/queue; cd /tmp/queue; for f in kept mine deleted changed; do echo $f > $f; done", 1000, check=True)
     jobs = [Script(lab, name, text, "-h") for name, text in {"database": DATABASE, "closed": CLOSED, "neighbours": NEIGHBOURS}.items()]
     for job in jobs:

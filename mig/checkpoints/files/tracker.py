@@ -98,7 +98,8 @@ class Tracker:
             return tracked
 
         notes: dict[int, _Note] = {
-            p.OPEN: self._opened, p.OPENDIR: self._listed, p.READLINK: self._followed, p.CREATE: self._created,
+            p.OPEN: self._opened, p.OPENDIR: self._opened_directory, p.READLINK: self._followed, p.CREATE: self._created,
+            p.READDIR: self._listed, p.READDIRPLUS: self._listed,
             p.SETATTR: self._set, p.FALLOCATE: self._wrote, p.MKDIR: partial(self._named, p.MKDIR_IN.size),
             p.MKNOD: partial(self._named, p.MKNOD_IN.size), p.SYMLINK: partial(self._named, 0), p.LINK: partial(self._named, p.U64.size),
             p.RENAME: partial(self._renamed, p.U64.size), p.RENAME2: partial(self._renamed, p.U64.size + 8),
@@ -140,10 +141,14 @@ class Tracker:
         self._wrote(o, q, q.node, reply)
         self.add(self._child(o, node, p.name_at(q.body, p.CREATE_IN.size)))
 
+    def _opened_directory(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        self.add(self.path(o.nodes.get(node).fd)[0])
+        if p.OPEN_IN.unpack_from(q.body)[0] & os.O_DIRECTORY:  # the names may come along; SQLite opens its directory only for fsync
+            self._listed(o, q, node, reply)
+
     def _listed(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
-        self.add(path := self.path(o.nodes.get(node).fd)[0])
         if self.removed.paths:
-            self.removed.listed(path)
+            self.removed.listed(self.path(o.nodes.get(node).fd)[0])
 
     def _opened(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
         if not reply or (f := o.handles.files.get(p.U64.unpack_from(reply)[0])) is None:
