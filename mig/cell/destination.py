@@ -230,6 +230,8 @@ class DestinationKeeper(KeeperBase):
                 with contextlib.closing(View(*(libc.pidfd_getfd(ends.pid, fd) for fd in ends.view))) as view:
                     self._view = view.clone()
         self.facts.sandbox = Sandbox.from_map(ends.sandbox) if ends.sandbox else None
+        if self.mode == "home" and 0 not in ends.uids:
+            self.facts.groups = as_owner.verified_groups(self.facts, ends.uids, ends.gids)
         self._home_cgroups = HomeCgroups(ends.cgroups)
         self.agreed = dataclasses.replace(
             self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids,

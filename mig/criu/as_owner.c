@@ -11,6 +11,7 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -20,7 +21,7 @@
 #define MAX_GROUPS 65536
 #define NEXT(name) ({ static __typeof__(name) *next; next ? next : (next = (__typeof__(name) *)dlsym(RTLD_NEXT, #name)); })
 
-static struct { long uid, gid, count; gid_t groups[MAX_GROUPS]; } before;
+static struct { long uid, gid, count; int death_signal; gid_t groups[MAX_GROUPS]; } before;
 
 /* false if there is no single owner, or with errno if its groups cannot be set */
 static int become_owner(void)
@@ -36,6 +37,7 @@ static int become_owner(void)
 	before.count = syscall(SYS_getgroups, MAX_GROUPS, before.groups);
 	if (before.count < 0 || syscall(SYS_setgroups, n, groups))
 		return 0;
+	prctl(PR_GET_PDEATHSIG, &before.death_signal); /* a change of credentials clears it */
 	before.gid = syscall(SYS_setfsgid, gid);
 	before.uid = syscall(SYS_setfsuid, uid);
 	return 1;
@@ -47,6 +49,7 @@ static int switch_back(int result)
 	syscall(SYS_setfsuid, before.uid);
 	syscall(SYS_setfsgid, before.gid);
 	syscall(SYS_setgroups, before.count, before.groups);
+	prctl(PR_SET_PDEATHSIG, before.death_signal);
 	return result;
 }
 

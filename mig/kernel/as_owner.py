@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection
 from typing import ParamSpec, TypeVar
 
 from mig.kernel import procfs, syscalls
@@ -27,14 +26,15 @@ def if_denied(owner: Owner, call: Callable[P, T], /, *args: P.args, **kwargs: P.
     except PermissionError:
         if owner is None:
             raise
-    ids = _of_process(owner) if isinstance(owner, int) else owner
+    with syscalls.with_file_ids(_of_process(owner) if isinstance(owner, int) else owner):
+        return call(*args, **kwargs)
 
-    def again() -> T:
-        with syscalls.with_file_ids(ids):
-            return call(*args, **kwargs)
 
-    with ThreadPoolExecutor(1) as pool:  # a change of credentials clears the thread's parent-death signal
-        return pool.submit(again).result()
+def verified_groups(claimed: ProcessFacts, uids: Collection[int], gids: Collection[int]) -> list[int] | None:
+    """Return those of a host's ``claimed`` groups that home has recorded for the tree; None if it claims another user or group."""
+    if claimed.groups is None or claimed.uid not in uids or claimed.gid not in gids:
+        return None
+    return [gid for gid in claimed.groups if gid in gids]
 
 
 def _of_process(pid: int) -> syscalls.FileIds:

@@ -22,6 +22,7 @@ CAPS_OF_IDS = 1 << 6 | 1 << 7
 CAPS_OF_LEASES = 1 << 28
 """The capability for taking leases on other users' files: LEASE."""
 _CAPABILITY_VERSION_3 = 0x20080522
+_PR_SET_PDEATHSIG, _PR_GET_PDEATHSIG = 1, 2
 AT_FDCWD, AT_EACCESS = -100, 0x200
 RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0x01, 0x02, 0x04, 0x10
 UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
@@ -111,11 +112,13 @@ def with_file_ids(ids: FileIds | None) -> Iterator[None]:
     if ids is None or (was := file_ids()) == ids:
         yield
         return
+    _libc.prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal := c_int()))  # a change of credentials clears it
     become(*ids)
     try:
         yield
     finally:
         become(*was)
+        _libc.prctl(_PR_SET_PDEATHSIG, c_long(death_signal.value))
 
 
 def getgrouplist(user: str, gid: int) -> list[int]:
