@@ -18,14 +18,14 @@ _MAX_PASSES, _EQUAL_PASSES = 64, 12
 
 class _Table(NamedTuple):
     read_at: float  # monotonic
-    cpu_ns: int
+    activity: object
     unnamed: dict[int, str]  # pipes, sockets and anonymous inodes, whose link targets never change
     named: dict[int, str]
     is_file_server: bool = False
 
 
 def _read(pid: int) -> _Table:
-    table = _Table(time.monotonic(), cpu_ns(pid), {}, {})
+    table = _Table(time.monotonic(), _activity(pid), {}, {})
     if (name := procfs.comm(pid)) in (STANDBY, _FILE_SERVER) and procfs.status(pid).uids[0] == 0:
         return table._replace(is_file_server=name == _FILE_SERVER)
     for fd, target in procfs.targets([pid]).get(pid, {}).items():
@@ -55,21 +55,31 @@ def scan(
             yield pid, table.unnamed | (table.named if table.read_at >= began else _present_names(pid, table))
         else:
             yield pid, table.unnamed
-        if is_likely(pid) and not table.is_file_server and _has_run(pid, table.cpu_ns):
+        if is_likely(pid) and not table.is_file_server and _has_run(pid, table.activity):
             yield from ((pid, targets) for targets in _reread(pid))
 
 
-def _has_run(pid: int, used_ns: int) -> bool:
-    return procfs.state(pid) == "R" or cpu_ns(pid) != used_ns  # in this order: a sleeper's clock is exact
+def _activity(pid: int) -> object:
+    """Return a value that changes when a process runs. On a virtual machine its CPU clock omits a run that falls into stolen time."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        return cpu_ns(pid), procfs.status_lines(pid, b"voluntary_ctxt_switches", b"nonvoluntary_ctxt_switches")
+    return None
+
+
+def _has_run(pid: int, activity: object) -> bool:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        if procfs.state(pid) == "R" or procfs.syscall(pid, pid) is None:  # the latter waits until a sleeper has left its CPU
+            return True
+    return _activity(pid) != activity  # last: only a sleeper's counters are exact
 
 
 def _reread(pid: int) -> Iterator[dict[int, str]]:
     last, equal = None, 0
     for _ in range(_MAX_PASSES):
-        used = cpu_ns(pid)
+        activity = _activity(pid)
         yield (targets := procfs.targets([pid]).get(pid, {}))
         last, equal = targets, equal + 1 if targets == last else 1
-        if equal == _EQUAL_PASSES or not _has_run(pid, used):
+        if equal == _EQUAL_PASSES or not _has_run(pid, activity):
             return
 
 

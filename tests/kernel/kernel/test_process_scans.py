@@ -91,7 +91,10 @@ def test_a_mapping_at_a_low_address_is_found(tmp_path):
         assert openers.others([key := libc.identity(str(path))]) == {key: p.pid}
 
 
-def test_a_shell_that_redirects_during_the_scan_is_found_to_share_its_output_and_input(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_time_stolen", [False, True])
+def test_a_shell_that_redirects_during_the_scan_is_found_to_share_its_output_and_input(tmp_path, monkeypatch, is_time_stolen):
+    if is_time_stolen:
+        monkeypatch.setattr(open_files, "cpu_ns", lambda pid: 1)
     loop = "while read; do { echo >&2; read -u 3; } 3<&0 </dev/null >/dev/null; echo >&2; done"
     script = f"exec >{tmp_path}/out; sleep 600 <&0 & echo $! >&2; {loop}"
     listdir, left = os.listdir, [*range(5)]
@@ -99,6 +102,7 @@ def test_a_shell_that_redirects_during_the_scan_is_found_to_share_its_output_and
     def step():
         shell.stdin.write(b"\n")
         shell.stderr.readline()
+        until(lambda: not is_time_stolen or procfs.syscall(shell.pid, shell.pid))
 
     def listdir_before_a_redirection(path):
         if not isinstance(path, int) or os.readlink(f"/proc/self/fd/{path}") != f"/proc/{shell.pid}/fd" or not left:
