@@ -91,9 +91,8 @@ class Agent:
         self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
         self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(
-            g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed,
-            self._notify,
-        )  # fmt: skip
+            g, self.keepers.send, self._move, lambda: self.moves.order, lambda: self.requests.is_checkpointed, self._notify
+        )
         self.resources = Resources(g, self.keepers, self.externals, self.conflicts, self.network.network)
         self.relatives = Relatives(g, self.keepers, self.children.pids)
         self.requests: RequestBuilder = RequestBuilder(g, self.keepers.listener, self.resources, self.relatives.groups)
@@ -200,6 +199,11 @@ class Agent:
 
     # -- orders from omdiscd ---------------------------------------------------------------------------------------------------
 
+    async def _move(self, wanted: orders.Move, reply: Reply) -> None:
+        """Carry out a move once no checkpoint is being dumped.  Either would thaw the guest under the other."""
+        await self.checkpoints.yield_to_move()
+        await self.moves.move(wanted, reply)
+
     async def _obey(self, m: wire.Map, reply: Reply) -> None:
         g = self.guest
         match read(m, *orders.ORDERS, split.Split):
@@ -212,8 +216,7 @@ class Agent:
                 await reply(orders.Saved(ok=False, error=CannotMove(f"no checkpoint of {g.name} was taken", reasons=[why]).to_wire()))
             case orders.Move() as wanted:
                 self.supervisor.configure(wanted)
-                await self.checkpoints.yield_to_move()
-                await self.moves.move(wanted, reply)
+                await self._move(wanted, reply)
             case orders.Save() as save:
                 await self.supervisor.save_now(save, reply)
             case orders.Revive() as revive:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -355,3 +356,18 @@ def test_no_checkpoint_is_taken_while_it_uses_files_directly(lab: LabUnderTest) 
     job.go("a")
     assert refused.returncode and "cannot be undone" in refused.stderr
     assert job.result() == "one\n"
+
+
+@pytest.mark.thorough
+def test_a_guest_that_must_come_home_waits_for_the_dump_of_its_checkpoint(lab: LabUnderTest, faults: Faults) -> None:
+    faults.set("n2", "before_freeze", "hang")
+    job = Script(lab, "recalled", "step a; : > at-open; exec 3< .; step b; echo one >> result; : > done", "-N", "n2")
+    faults.wait("n2", "before_freeze")
+    job.go("a")
+    job.at("open")
+    time.sleep(3)  # nothing shows that the move waits
+    states = [g["state"] for g in lab.ask(HOME, "guests")["guests"] if g["pid"] == job.pid]
+    faults.clear("n2", "before_freeze")
+    (event,) = lab.wait_for(lambda: lab.events(HOME, kind="move", pid=job.pid, to=HOME), "its move has ended")
+    job.go("b")
+    assert (states, event["outcome"], job.result()) == (["running"], "arrived", "one\n")

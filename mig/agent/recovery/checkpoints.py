@@ -136,6 +136,8 @@ class Checkpoints:
         if (old := self._keepers.listener.take(epoch, home.IMAGES)) is not None:
             old.close()  # left by an aborted checkpoint
         await self.files.prepare()
+        if g.life.is_moving or g.life.epoch != epoch:
+            raise CannotMove(f"no checkpoint can be taken of {what}: a move has begun meanwhile")
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
