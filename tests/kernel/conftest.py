@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,12 +16,17 @@ from mig.homefs.client import pump
 
 @pytest.fixture(scope="session")
 def sanitized_libexec(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    libexec = tmp_path_factory.mktemp("sanitized")
+    """Runs that share their test files also share this build."""
+    libexec = Path(os.environ.get("MIG_TEST_HEAP") or tmp_path_factory.getbasetemp(), "sanitized")
+    libexec.mkdir(exist_ok=True)
     # -no-pie: gcc 12's runtime crashes at random where vm.mmap_rnd_bits is 32
     options = ["-O1", "-g", "-no-pie", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     sources = [f for f in binaries.sources("relay") if f.suffix == ".c"]
-    subprocess.run(["gcc", *options, "-o", libexec / "relay", *sources, "-lssl", "-lcrypto"], check=True)
-    (libexec / pump.LIBRARY).symlink_to(paths.libexec() / pump.LIBRARY)
+    with open(libexec / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (libexec / pump.LIBRARY).is_symlink():
+            subprocess.run(["gcc", *options, "-o", libexec / "relay", *sources, "-lssl", "-lcrypto"], check=True)
+            (libexec / pump.LIBRARY).symlink_to(paths.libexec() / pump.LIBRARY)
     return libexec
 
 

@@ -154,7 +154,7 @@ def explored(executes: Filter = lambda instruction: True, mishaps: int = 99, epo
     return explore(World(), steps, wrong, lambda w: w.has_quit, mishaps)
 
 
-@pytest.mark.parametrize("epochs", [2, pytest.param(3, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("epochs", [pytest.param(2, marks=pytest.mark.thorough), pytest.param(3, marks=pytest.mark.long)])
 def test_every_order_of_events_ends_the_guest_once(epochs: int) -> None:
     found = explored(epochs=epochs)
     assert not found.wrong, str(found)
