@@ -92,7 +92,7 @@ def breakdown(faults: Faults, start: Callable[..., Job]) -> Iterator[Callable[[s
         b.close()
 
 
-@pytest.mark.parametrize(("source", "destination"), [("n1", "n2"), ("n2", "n3")])
+@pytest.mark.parametrize(("source", "destination"), [("n1", "n2"), pytest.param("n2", "n3", marks=pytest.mark.long)])
 @pytest.mark.thorough
 def test_cut_from_the_destination(lab: LabUnderTest, breakdown: Callable[..., Breakdown], source: str, destination: str) -> None:
     b = breakdown(source, destination)
