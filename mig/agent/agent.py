@@ -38,7 +38,6 @@ from mig.agent.resources.services import Services
 from mig.agent.signals import SignalForwarder, to_message
 from mig.agent.split.parts import Parts
 from mig.agent.split.relatives import Relatives
-from mig.agent.stall_reason import Cause
 from mig.agent.termination import idle_exit
 from mig.agent.termination.exit_report import ExitReport
 from mig.agent.termination.root_exit import RootExit
@@ -320,7 +319,7 @@ class Agent:
             case home.Stats() as stats:
                 g.update(**{name: value for name, value in vars(stats).items() if name != "stands"})
                 if is_current:
-                    g.stalls.set(Cause.KEEPER, stats.stands)
+                    self.supervisor.on_host_stall(stats.stands)
                     self.resources.check_locks()
             case home.Memory() as memory:
                 await self._on_memory_arrived(memory)

@@ -45,6 +45,14 @@ def may_run(until: float, now: float) -> bool:
     return now < until
 
 
+def waits_for_guard(guard_s: float, *, host_reports_stall: bool) -> bool:
+    """Return whether the guest is frozen because home's lease from the guard, of which ``guard_s`` remain, has run out.
+
+    The host freezes it up to :data:`MARGIN_S` late, or early by the latency of a heartbeat.
+    """
+    return guard_s < (LEASE_S / 2 if host_reports_stall else -MARGIN_S)
+
+
 def is_lost(*, dead: bool, silent_s: float, doubt_s: float, slow: float = 1.0) -> bool:
     """Return whether to declare the guest lost and restart it, even in the middle of a move.
 

@@ -137,7 +137,7 @@ class Checkpoints:
             old.close()  # left by an aborted checkpoint
         await self.files.prepare()
         if g.life.is_moving or g.life.epoch != epoch:
-            raise CannotMove(f"no checkpoint can be taken of {what}: a move has begun meanwhile")
+            raise CannotMove(f"no checkpoint can be taken of {what}: a move has just begun", hint="try again once it has arrived")
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()

@@ -86,8 +86,8 @@ class GuardLink:
 
     @property
     def stall_reason(self) -> str:
-        """Why the job may not run here, and what to do; "" if it may run."""
-        if self.by is None or self.left_s > 0:
+        """What to tell the user of a job that waits for a permit."""
+        if self.by is None:
             return ""
         return quorum.stalled_message(self.by.job, self.by.home, self.by.guard, {int(n[0]): str(n[1]) for n in self.by.nodes})
 

@@ -27,7 +27,7 @@ class LeaseServer:
     def __init__(self, guest: HomeGuest, keepers: Keepers, guard: GuardLink, conflicts: ConflictResolver) -> None:
         self._guest, self._keepers, self._guard, self._conflicts = guest, keepers, guard, conflicts
         self._permits = lease.Leases()
-        self._is_stalled = False
+        self._is_stalled = self._host_reports_stall = False
 
     def start(self) -> None:
         """Begin to renew the lease and to watch the host."""
@@ -50,18 +50,25 @@ class LeaseServer:
         """Return the seconds until no copy can run any more, if no lease is renewed."""
         return lease.remaining_s(self._permits, time.monotonic())
 
+    def on_host_stall(self, why: str) -> None:
+        """Show the keeper's report. It cannot know why a lease has ended, so the guard's reason, which hides it, is updated first."""
+        self._host_reports_stall = bool(why)
+        self._report_guard()
+        self._guest.stalls.set(Cause.KEEPER, why)
+
     async def _renew(self) -> None:
         while True:
             if (k := self._keepers.current) is not None and k.silent_s < lease.SILENT_S:
-                self._report_stall()
+                self._report_guard()
+                self._guest.stalls.set(Cause.FILE, self._conflicts.waits_for)
                 await self.grant(k)
             await asyncio.sleep(RENEWED_S)
 
-    def _report_stall(self) -> None:
-        """Show whether the guest waits for its guard's permission or for a file."""
-        g, why = self._guest, self._guard.stall_reason
+    def _report_guard(self) -> None:
+        """Show whether the guest waits for its guard's permission."""
+        waits = lease.waits_for_guard(self._guard.left_s, host_reports_stall=self._host_reports_stall)
+        g, why = self._guest, self._guard.stall_reason if waits else ""
         g.stalls.set(Cause.GUARD, why)
-        g.stalls.set(Cause.FILE, self._conflicts.waits_for)
         if bool(why) != self._is_stalled:
             self._is_stalled = bool(why)
             g.emit("guard", "stands still" if why else "goes on", reason=why or "it is permitted again", to=g.row.where)

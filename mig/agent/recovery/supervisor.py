@@ -190,6 +190,10 @@ class Supervisor:
         """Answer a keeper that asks whether its copy may run."""
         await self._leases.grant(k)
 
+    def on_host_stall(self, why: str) -> None:
+        """Show the keeper's reason for a stall, or home's if that is the cause. ``why`` is empty if the guest runs."""
+        self._leases.on_host_stall(why)
+
     def on_cell_destroyed(self, why: str) -> None:
         """Declare the present cell lost.  It is known to be gone, so a restart need not wait for its lease."""
         self._leases.forget(self._guest.life.epoch)
@@ -245,7 +249,7 @@ class Supervisor:
         try:
             fenced_at = time.monotonic() + self._leases.expires_in()
             await g.until(lambda life: not life.is_moving)
-            g.stalls.set(Cause.GUARD, self._guard.stall_reason)
+            g.stalls.set(Cause.GUARD, self._guard.stall_reason if self._guard.left_s <= 0 else "")
             await self._guard.wait_for_permit()
             g.stalls.clear(Cause.GUARD)
             point = await self._store(fenced_at)
