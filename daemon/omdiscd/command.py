@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import codecs
+import gc
 import io
 import os
 import sys
@@ -84,6 +85,7 @@ def _escaped(e: UnicodeError) -> tuple[str, int]:
 def _run(args: argparse.Namespace) -> int:
     from mig import heap
 
+    gc.disable()  # imports leave little garbage
     heap.intern_attribute_names()
 
     import logging
@@ -94,6 +96,7 @@ def _run(args: argparse.Namespace) -> int:
     from omdiscd.app import Daemon
     from omdiscd.guests import forkserver
 
+    gc.enable()
     logs.to_stderr(logging.DEBUG if args.debug else logging.INFO)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     config = load(args.config)

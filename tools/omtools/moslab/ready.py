@@ -13,6 +13,8 @@ from omtools.moslab.power import is_on
 
 TIMEOUT_S = 30.0
 POLL_S = 0.05
+_LIVENESS_ROUNDS = 10
+"""Polls between two checks that a daemon still runs, each of which costs a fork in its node."""
 CONTROL = "run/mig/control.sock"
 """mig.paths.CONTROL in a node, whatever $MIG_RUN says on the machine."""
 _LOG_LINES = 5
@@ -22,12 +24,13 @@ def wait(lab: Lab, nodes: list[Node]) -> None:
     """Wait until each of ``nodes`` lists all of them as alive. Raises :class:`MigError` if an omdiscd exits, or after 30 s."""
     names = {n.name for n in nodes}
     waiting = {n.name: n for n in nodes}
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline, rounds = time.monotonic() + TIMEOUT_S, 0
     while waiting:
+        rounds += 1
         for node in list(waiting.values()):
             if names <= seen_alive(lab, node):
                 del waiting[node.name]
-            elif not enter.daemon_pid(lab, node):
+            elif rounds % _LIVENESS_ROUNDS == 0 and not enter.daemon_pid(lab, node):
                 raise MigError(f"omdiscd of {node.name} has ended", reasons=log_end(lab, node))
             elif time.monotonic() > deadline:
                 missing = ", ".join(sorted(names - seen_alive(lab, node)))
