@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import signal
 import sys
@@ -16,6 +17,7 @@ from omdev.setup import clone
 from omtools import doctor
 
 from tests.support import outcome, sharing
+from tests.support.kernel import forked
 from tests.support.leftovers import MARK, Snapshot, leftovers
 
 sys.dont_write_bytecode = False  # whatever the environment says: pytest takes three times as long to compile the tests as to load them
@@ -45,6 +47,7 @@ def keys_interrupt() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    gc.set_threshold(20_000)  # at the default of 700, parsing and state exploration spend much of their time in collections
     clone.compile_sources()
     own_session()
     keys_interrupt()
@@ -88,6 +91,7 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     config = session.config
+    forked.stop_server()
     if config.option.collectonly or exitstatus == pytest.ExitCode.INTERRUPTED:  # then its labs end only now
         return
     try:

@@ -102,7 +102,7 @@ class LabUnderTest:
 
         A shared lab has those of earlier tests, and drops the oldest, so their number does not tell which are new.
         """
-        return [e for e in self.ask(node, "events")["events"] if e["t"] > after and all(e.get(k) == v for k, v in wanted.items())]
+        return [e for e in self.ask(node, "events", since=after)["events"] if all(e.get(k) == v for k, v in wanted.items())]
 
     def daemon_pid(self, node: str) -> int:
         """Of the node's omdiscd, as the node sees it; 0 when it does not run."""

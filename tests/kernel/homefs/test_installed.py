@@ -10,8 +10,10 @@ import pytest
 
 from mig.homefs import protocol as p
 from mig.homefs.node import CacheTimeouts
+from mig.kernel import procfs
 from tests.support.kernel.home_changes import CHANGES, GATE, SLOW_INVALIDATIONS
 from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)]
 
@@ -71,7 +73,7 @@ def test_input_waits_for_a_silent_host_beyond_the_usual_timeout(guest):
     with ThreadPoolExecutor() as pool:
         guest.host.proc.send_signal(signal.SIGSTOP)
         try:
-            os.waitpid(guest.host.proc.pid, os.WUNTRACED)
+            until(lambda: all(procfs.state(thread) in ("T", None) for thread in procfs.threads(guest.host.pid)))
             (guest.here / "usr/d/it.h").unlink()
             barrier = pool.submit(guest.home.pass_barrier)
             assert not wait([barrier], _USUAL_S + 1).done

@@ -23,7 +23,7 @@ class Guarded(Surviving):
 
     def has_been(self, node: str, kind: str, outcome: str) -> bool:
         """Whether there was such an event since this job began."""
-        return any(float(e["t"]) > self._began for e in self.lab.events(node, kind=kind, outcome=outcome))
+        return bool(self.lab.events(node, after=self._began, kind=kind, outcome=outcome))
 
     def let_end_there(self) -> None:
         """As :meth:`let_end`, at the guard."""

@@ -139,7 +139,3 @@ def main() -> None:
         send(sock, **{"op": "failed"} | e.to_wire())
         return
     asyncio.run(serve(sock, cell))
-
-
-if __name__ == "__main__":
-    main()

@@ -27,10 +27,10 @@ from mig.errors import MigError
 from mig.kernel import cgroup, libc, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.model import External, ProcessFacts
+from tests.support.kernel.forked import Python
 from tests.support.waiting import PATIENCE
 
 HERE = Path(__file__).parent
-TOP = HERE.parents[2]
 PYTHON = next(p for p in ("/usr/bin/python3", sys.executable) if os.path.exists(p))
 """One that every user can run."""
 
@@ -213,9 +213,7 @@ class Remote:
         self.cgroup = Cgroup(cgroup.root() / f"mig-test-cell-{os.getpid()}-{Remote.count}")
         self.sock, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with far:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.kernel.cell_keeper", str(far.fileno())], pass_fds=[far.fileno()], cwd=TOP
-            )
+            self.process = Python("from tests.support.kernel.cell_keeper import main; main()", str(far.fileno()), pass_fds=[far.fileno()])
         self.events: list[dict[str, Any]] = []
         self.fds: dict[str, int] = {}
         self.sock.settimeout(PATIENCE)

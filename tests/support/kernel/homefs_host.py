@@ -19,6 +19,7 @@ import pytest
 
 from mig import wire
 from mig.homefs.guest import Guest
+from tests.support.kernel.forked import Python
 from tests.support.waiting import PATIENCE
 
 REPO = str(Path(__file__).parents[3])
@@ -26,9 +27,9 @@ REPO = str(Path(__file__).parents[3])
 ENTER = """
 import ctypes, errno, fcntl, mmap, os, stat, struct, subprocess, sys, time
 sys.path.insert(0, {repo!r})
-from mig.kernel import libc
+{imports}
 ns = os.open("/proc/{pid}/ns/mnt", os.O_RDONLY)
-libc.setns(ns, libc.CLONE_NEWNS)
+assert ctypes.CDLL(None).setns(ns, 0) == 0
 os.close(ns)
 D = {here!r}
 def say(x): print(x, flush=True)
@@ -48,9 +49,7 @@ for other in glob.glob("/run/moslab/*") + glob.glob("/run/netns/*"):  # its end 
 libc.mount("tmpfs", sys.argv[1] + "/small", "tmpfs", 0, "size=1m")
 if nofile := int(sys.argv[2]):
     resource.setrlimit(resource.RLIMIT_NOFILE, (nofile, nofile))
-os.execv(sys.executable, [sys.executable, "-c", {server!r}, "--bare", "--listen", "127.0.0.1", *sys.argv[3:]])
-"""
-SERVER = """
+sys.argv[1:3] = "--bare", "--listen", "127.0.0.1"
 from mig.agent import fileserver
 from mig.homefs import protocol
 {change}
@@ -112,7 +111,8 @@ class Place:
         self.pid, self.here = pid, here
 
     def start(self, code: str, **kw: Any) -> Snippet:
-        source = ENTER.format(repo=REPO, pid=self.pid, here=self.here) + textwrap.dedent(code)
+        imports = "from mig.kernel import libc" if "libc." in code or "eval(" in code else ""  # it doubles the time of a start
+        source = ENTER.format(repo=REPO, imports=imports, pid=self.pid, here=self.here) + textwrap.dedent(code)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return Snippet([sys.executable, "-c", source], text=True, **{**pipes, **kw})
 
@@ -132,17 +132,14 @@ class Place:
 class Host(Place):
     """A host with home's files mounted."""
 
-    def __init__(self, home: Home, mount_id: str, *, checked: bool = True) -> None:
+    def __init__(self, home: Home, mount_id: str, *, checked: bool = True, code: str = HOST) -> None:
         self.mount_id = mount_id
         self.root = tempfile.mkdtemp(prefix="mig-homefs-host-")
-        args = [sys.executable, "-c", HOST, str(home.port), home.token.hex(), mount_id, self.root, "checked" if checked else ""]
-        self.proc = subprocess.Popen(args, cwd=REPO, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        assert self.proc.stdout is not None
+        self.proc = Python(code, str(home.port), home.token.hex(), mount_id, self.root, "checked" if checked else "", pipes=True)
         self.pumps = [int(p) for p in self.proc.stdout.readline().split()]
         super().__init__(self.proc.pid, self.root + home.here)
 
     def end(self) -> None:
-        assert self.proc.stdin is not None and self.proc.stdout is not None
         self.proc.stdin.close()
         self.proc.wait(PATIENCE)
         self.proc.stdout.close()
@@ -170,11 +167,10 @@ class Home(Place):
         self.questions, its = socket.socketpair()
         self.questions.settimeout(PATIENCE)
         fds = {"--token-fd": r, "--control-fd": theirs.fileno()} | ({"--ask-fd": its.fileno()} if asks else {})
-        start = HOME.format(server=SERVER.format(change=change))
-        args = [sys.executable, "-c", start, here, str(nofile), *(str(x) for kv in fds.items() for x in kv), *more]
+        args = [here, str(nofile), *(str(x) for kv in fds.items() for x in kv), *more]
         self.log = Path(f"{here}/log{'-2' if self._borrowed else ''}")
         with self.log.open("wb") as log:
-            self.proc = subprocess.Popen(args, cwd=REPO, pass_fds=list(fds.values()), stderr=log)
+            self.proc = Python(HOME.format(change=change), *args, pass_fds=list(fds.values()), stderr=log.fileno())
         os.close(r)
         theirs.close()
         its.close()

@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import subprocess
-import sys
-import tempfile
 import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,7 +13,7 @@ from typing import Any, Self
 
 from mig.homefs import protocol as p
 from mig.homefs.guest import Guest
-from tests.support.kernel.homefs_host import HOST, REPO, Host, Place
+from tests.support.kernel.homefs_host import HOST, Host
 from tests.support.kernel.request_counts import CountingHome
 from tests.support.waiting import PATIENCE
 
@@ -47,15 +44,10 @@ class RelayedHost(Host):
     """A host that leaves permission checks to home, as for a guest of one user."""
 
     def __init__(self, home: RelayedHome) -> None:
-        self.root = tempfile.mkdtemp(prefix="mig-homefs-host-")
         code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
         if home.writes_behind:
             code = code.replace("print(", "mount.links.start_write_behind(); print(")
-        args = [sys.executable, "-c", code, str(home.port), home.token.hex(), os.urandom(16).hex(), self.root, ""]
-        self.proc = subprocess.Popen(args, cwd=REPO, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        assert self.proc.stdout is not None
-        self.pumps = [int(pid) for pid in self.proc.stdout.readline().split()]
-        Place.__init__(self, self.proc.pid, self.root + home.here)
+        super().__init__(home, os.urandom(16).hex(), checked=False, code=code)
 
 
 class RelayedHome(CountingHome):
