@@ -25,7 +25,6 @@ log = logging.getLogger(__name__)
 
 BARRIER = p.OUT_HEADER.pack(p.OUT_HEADER.size, p.NOTIFY_BARRIER, 0)
 _INODE_BARRIER = p.OUT_HEADER.pack(p.OUT_HEADER.size, p.NOTIFY_INODE_BARRIER, 0)
-_REMAINDERS = 1024
 _CHECK_S = 0.25
 """Seconds between checks for overdue replies while an invalidation is unacknowledged."""
 
@@ -138,7 +137,7 @@ class Invalidator:
             if self._sock is not None:
                 sent.overtakes = in_order and not all(s.in_order for s in self._sent)
                 self._sent.append(sent)
-                self._sent_at.update((_node(message) % _REMAINDERS, sent.at) for message in sent.messages)
+                self._sent_at.update((_node(message) % p.GENERATIONS, sent.at) for message in sent.messages)
                 try:
                     self._sock.sendall(b"".join([*sent.messages, _INODE_BARRIER * sent.overtakes, BARRIER]))
                     return
@@ -171,7 +170,7 @@ class Invalidator:
 
     def may_have_invalidated(self, node: int, since: float) -> bool:
         """Return whether an invalidation of ``node`` may have been sent after the monotonic time ``since``."""
-        return self._sent_at.get(node % _REMAINDERS, 0.0) >= since
+        return self._sent_at.get(node % p.GENERATIONS, 0.0) >= since
 
     def after(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer``, now or in another thread, once the host has acknowledged the invalidations sent so far.
