@@ -18,6 +18,7 @@ from mig.kernel import syscalls
 
 _ENTRY = Struct("=QqHB")  # linux_dirent64: ino, off, reclen, type; then the name, ended by a zero
 _BUFFER = 1 << 16
+DT_REG = 8
 
 
 def seek(directory: OpenDirectory, position: int, hidden: Collection[bytes]) -> None:
@@ -36,7 +37,7 @@ def read(fd: int, position: int, hidden: Collection[bytes], buffer_size: int) ->
     buffer = ctypes.create_string_buffer(buffer_size)
     os.lseek(fd, position, os.SEEK_SET)
     while n := syscalls.getdents(fd, buffer):
-        data, at = buffer.raw[:n], 0
+        data, at = ctypes.string_at(buffer, n), 0
         while at < n:
             ino, following, length, kind = _ENTRY.unpack_from(data, at)
             name = data[at + _ENTRY.size : data.index(0, at + _ENTRY.size)]
@@ -65,7 +66,7 @@ def unnoticed(directory: int) -> Iterator[Iterator[os.DirEntry[str]]]:
 
 def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable, *, with_entries: bool) -> bytes:
     """Pack as many of the next names as fit into ``size`` bytes.  ``with_entries``: each is preceded by its entry (READDIRPLUS)."""
-    out = bytearray()
+    out, first = bytearray(), directory.sent
     plus = p.ENTRY_SIZE if with_entries else 0
     while directory.sent < len(directory.names):
         n = directory.names[directory.sent]
@@ -73,16 +74,18 @@ def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable, *, with_en
         if len(out) + plus + p.DIRENT.size + len(n.name) + padding > size:
             break
         if with_entries:
-            out += bytes(plus) if n.name in (b".", b"..") else _entry(nodes, directory.node, n.name)
+            out += bytes(plus) if n.name in (b".", b"..") else _entry(nodes, directory.node, n)
         out += p.DIRENT.pack(nodes.numbers.known_as((directory.key[0], n.ino))[1], n.next, len(n.name), n.kind) + n.name + bytes(padding)
         directory.sent, directory.position = directory.sent + 1, n.next
+    if not with_entries:
+        nodes.entry_credit.withhold(directory.node, directory.sent - first)
     return bytes(out)
 
 
-def _entry(nodes: NodeTable, parent: int, name: bytes) -> bytes:
-    if nodes.stays_cached(parent, name):
+def _entry(nodes: NodeTable, parent: int, n: DirEntry) -> bytes:
+    if nodes.stays_cached(parent, n.name) or (n.kind == DT_REG and not nodes.entry_credit.spend(parent, n.name)):
         return bytes(p.ENTRY_SIZE)
     try:
-        return nodes.lookup(parent, name)
+        return nodes.lookup(parent, n.name)
     except OSError:
         return bytes(p.ENTRY_SIZE)  # node 0 lists the name without an entry; a later LOOKUP gets the real error

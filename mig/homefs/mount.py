@@ -21,6 +21,7 @@ from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher, NameChange
+from mig.homefs.coherence.entry_credit import EntryCredit
 from mig.homefs.coherence.file_readahead import FileReadaheadLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
@@ -207,7 +208,7 @@ class Mount:
 
     def unpark(self, server: SharedState) -> None:
         """Serve the next guest."""
-        self._is_inherited = True
+        self._is_inherited, self.nodes.entry_credit = True, EntryCredit()
         maps_direct = self.operations.maps_direct
         self._begin(server)
         self.operations.expires_only, self.operations.maps_direct = True, maps_direct

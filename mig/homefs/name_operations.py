@@ -27,6 +27,8 @@ class NameOperations:
         self.nodes.check_revalidation(r.node, name := component(r.body))
         entry = self.nodes.lookup(r.node, name, automount=True)
         node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
+        if node is not None and node.regular:
+            self.nodes.entry_credit.earn(r.node, name)
         if node is None or not node.socket:
             return entry
 

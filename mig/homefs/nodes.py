@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from mig.homefs.coherence import installed
 from mig.homefs.coherence.cached_metadata import CachedMetadata
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.entry_credit import EntryCredit
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.negative_entries import NegativeLeases
@@ -42,7 +43,7 @@ class NodeTable(CachedMetadata):
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._cache_mode = standing
-        self.growth = growth
+        self.growth, self.entry_credit = growth, EntryCredit()
         self.own_pipes: set[tuple[int, int]] = set()
         """Named pipes that the guest has made or brought along; the names of others are not cached
         (:mod:`mig.homefs.special.home_only`)."""
@@ -233,6 +234,8 @@ class NodeTable(CachedMetadata):
         node, now = self.get(node_id), time.monotonic()
         if not to_read and not node.handles:
             self.check_not_stale(node)
+            if node.regular:
+                self.entry_credit.earn(node.parent, node.name)
         standing = self._mode_of(node)
         self._watch_links(node.fd, st := os.stat(node.fd))
         keep = self._grant_attributes(node, st, standing, now)

@@ -1,7 +1,8 @@
 """The names of a small directory come with its OPENDIR, and the host's relay answers the first READDIR (``mig/relay/early_readdir.c``).
 
 They come without entries, so only if the host has those already: ``rm -r`` reads each directory twice, and a job often reads what it has
-just made.  Any change of a name invalidates the directory's attributes, and with them the relay's copy.
+just made.  Nor does it need entries that the guest would not use (:mod:`.entry_credit`).  Any change of a name invalidates the directory's
+attributes, and with them the relay's copy.
 """
 
 from __future__ import annotations
@@ -54,10 +55,12 @@ class EarlyReaddirLayer:
     def _read(self, directory: OpenDirectory) -> list[DirEntry]:
         """Return all names if they fit, and the host lacks at most one entry, whose request then costs no more than a READDIRPLUS."""
         names, size, lacking, until = [], 0, 0, time.monotonic() + FRESH_S
+        unused_kind = directories.DT_REG if self._o.nodes.entry_credit.is_spent else None
         try:
             for n in directories.read(directory.fd, 0, self._o.synthetic.names(directory.key), MAX_BYTES):
                 size += p.DIRENT.size + len(n.name) + -len(n.name) % 8
-                lacking += n.name not in (b".", b"..") and not self._o.nodes.answers_stat(directory.node, n.name, until)
+                if n.kind != unused_kind and n.name not in (b".", b".."):
+                    lacking += not self._o.nodes.answers_stat(directory.node, n.name, until)
                 if size > MAX_BYTES or lacking > 1:
                     return []
                 names.append(n)

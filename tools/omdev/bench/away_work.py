@@ -97,6 +97,8 @@ def kinds(size: Size) -> dict[str, str]:
         f"read {size.files:,} small files": "cksum samples/* > sums",
         f"read {size.mib} MiB": "cksum large",
         f"append to a log {size.files:,} times": f'rm -f steps; for i in $(seq {size.files}); do echo "step $i" >> steps; done',
+        f"find among {10 * size.files:,} files": "find frames -name '*.tmp'",
+        f"du of {10 * size.files:,} files": "du -s frames",
     }
 
 
@@ -138,6 +140,9 @@ def _prepare_kinds(size: Size) -> None:
     Path("samples").mkdir()
     for i in range(size.files):
         Path(f"samples/{i:05}.dat").write_bytes(os.urandom(8000))
+    for i in range(10 * size.files):
+        Path(f"frames/{i // 100}").mkdir(parents=True, exist_ok=True)
+        Path(f"frames/{i // 100}/{i}.exr").touch()
     subprocess.run(f"head -c {size.mib}M /dev/urandom > large", shell=True, check=True)
 
 
