@@ -249,7 +249,7 @@ class DestinationKeeper(KeeperBase):
         if self.mode == "remote" and self.facts.semaphores:
             tmpfs = f"/proc/{cell.init_pid}/root{paths.CELL_SHM}"
             cell.guest_cgroup = self.semaphores.make_placeholders(len(self.facts.semaphores), tmpfs, cell.guest_cgroup)
-        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._frozen)
+        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._frozen or self.tracers.opens.forbid_thaw)
         shim = start is None and not layout.shim_problem()
         # The source may name arbitrary connections only if the cell has its own network namespace, whose traffic home filters.
         self._connects = shim and self.network.is_homes

@@ -228,6 +228,9 @@ class HostSource(SourceBase):
                 self.keeper.held = True
                 self.keeper.buffers.before_freeze(self.inet.values())
                 await self.freeze()
+                self.keeper.tracers.opens.check()
+                if self.keeper.tracers.opens and not (self.leaves and self._goes_home()):
+                    raise MoveFailed("it is opening a named pipe or a directory, for which it must come home first", hint="try again")
                 if _overlooked(self.keeper, self.facts, self.targets):
                     raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
                 self.started = self.prepared.withdraw_start_times(self.targets)
@@ -328,7 +331,7 @@ class HostSource(SourceBase):
                 self.keeper.held = False
                 self.prepared.restore_start_times(self.started)
                 self.keeper.network.deafen(False)
-                self.thaw()
+                self.thaw(stays_frozen=self.keeper.tracers.opens.forbid_thaw)
                 self.keeper.refreeze_if_needed()
             case Step.DRAIN:
                 self.proxies.resume()
@@ -463,11 +466,15 @@ class HostSource(SourceBase):
             reasons = [f"it has connections to the SQLite database {path} {why}" for path in paths]
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=reasons)
 
+    def _goes_home(self) -> bool:
+        """Return whether the guest will use home's files directly."""
+        return self.dest.node.id == self.keeper.home.id and not (self.store or self.request.get("saves"))
+
     def _refuse_copies(self, originals: list[Original]) -> None:
         """Refuse a move that would copy a deleted file which the guest shares with a process at home. See
         :mod:`mig.homefs.special.unlinked`.
         """
-        if originals and (self.store or self.request.get("saves") or self.dest.node.id != self.keeper.home.id):
+        if originals and not self._goes_home():
             remedy = "bring it home, or wait until the other has closed it"
             reasons = [f"it shares the deleted file {o.path} with {o.holder} at home: {remedy}" for o in originals]
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=reasons)

@@ -174,7 +174,7 @@ class Keeper(RunningKeeper):
             case home.Offer() as offer:
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
-                self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
+                self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, self.tracers.opens, lambda: self.held))
             case home.Caller() as caller if caller.what in (HAS_CLOSED, UNLOCK_CLOSED):
                 self._tasks.spawn(self._answer_closed(caller))
             case home.Caller() as caller:
@@ -246,7 +246,7 @@ class Keeper(RunningKeeper):
         if on:
             await self._freeze()
             self._before = self.row.state
-        else:
+        elif not self.tracers.opens.forbid_thaw:
             group.thaw()
         self._frozen = on
         await self._report_frozen()

@@ -121,7 +121,7 @@ class RunningKeeper(DestinationKeeper):
         await self._ping()
         runs = home.Running(
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
-            no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True, prints=True,
+            no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True, prints=True, holds_opens=True,
         )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
@@ -360,6 +360,8 @@ class RunningKeeper(DestinationKeeper):
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
         notices += self.tracers.cpu_clocks.take()
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
+        if not self.held:  # CRIU changes the registers
+            self.tracers.opens.check()
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))

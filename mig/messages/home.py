@@ -96,6 +96,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper understands ``print``."""
     keeps_datagrams: bool | None = None
     """Whether the keeper loses no datagrams in a move, or warns if it does."""
+    holds_opens: bool | None = None
+    """Whether an open that works only at home stays frozen after a failed move, and fails when ``stand still`` ends."""
 
 
 @record(frozen=True, kw_only=True)

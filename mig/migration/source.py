@@ -483,12 +483,12 @@ class SourceBase:
                 return
             time.sleep(POLL)
 
-    def thaw(self) -> None:
-        """Resume the tree, restarting the system calls that CRIU interrupted."""
+    def thaw(self, *, stays_frozen: bool = False) -> None:
+        """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
         try:
             self.signals.give_back()
         finally:
-            restart_syscalls.restart_and_thaw(self.calls, self.group.thaw)
+            restart_syscalls.restart_and_thaw(self.calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)
 
     async def ship(self, rest: dict[int, bytes]) -> None:
         """Send the images to the destination, with the unread input ``rest`` and the state that CRIU does not save."""

@@ -20,7 +20,7 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, RENAMED, USES_LOCKS, WITH_NUMBER
+from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, RENAMED, USES_LOCKS, WITH_NUMBER
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -40,6 +40,8 @@ WAITS_S = 1.0, 60.0
 """The first and the longest pause, in seconds, for which a guest stays frozen after a failed attempt to bring it home."""
 CHECKPOINTED_WAIT_S = 8.0
 """A job loses its checkpoints when it shares a mapping at home. So it first waits for the other program, until the pause reaches this."""
+OPEN_ATTEMPTS = 3
+"""The number of failed moves home after which an open that works only there fails."""
 _POLL_S = 0.005
 
 
@@ -69,6 +71,7 @@ class ConflictResolver:
         self._can_ask = False  # the guest is away, and its keeper understands our queries
         self._offers = False  # that keeper also binds proxies for home's unix sockets
         self._always_answers = False  # that keeper ignores no query, as one of version 0.1 may
+        self._holds_opens = False  # that keeper has mig.cell.resources.pending_opens
         self._epoch = 0  # of that keeper
         self._doubted: MoveOrder | None = None  # the last move whose keeper has reported too late
         self._numbers = itertools.count(1)
@@ -94,7 +97,7 @@ class ConflictResolver:
 
     def on_arrival(self, m: Running) -> None:
         """Record what the guest's new keeper supports, and answer the queries that are pending at the old one with False."""
-        self._can_ask, self._offers = m.answers, m.offers
+        self._can_ask, self._offers, self._holds_opens = m.answers, m.offers, bool(m.holds_opens)
         self._always_answers, self._epoch = bool(m.orders_output), self._guest.life.epoch
         for answer in self._asked.values():
             if not answer.done():
@@ -151,11 +154,31 @@ class ConflictResolver:
             await self._ask(StandStill(id=next(self._numbers), on=True))
         await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=on).to_map())
         if first:
-            try:
-                if await self._move_home_or_wait(COMES_HOME[m.what].format(m.name)):
-                    await self._ask(StandStill(id=next(self._numbers), on=False))
-            finally:
-                self._is_coming = False
+            reason = COMES_HOME[m.what].format(m.name)
+            is_open = m.what != LOCKED_DIRECTORY  # the file server repeats that query
+            await self._thaw_if_away(files, self._finish_open(reason) if is_open else self._move_home_or_wait(reason))
+
+    async def _finish_open(self, reason: str) -> bool:
+        """Bring home a guest that is frozen in an open. Return True, after telling its user, if it is still away."""
+        self._wait = WAITS_S[0]
+        for _ in range(OPEN_ATTEMPTS - 1 if self._holds_opens else 0):
+            if not await self._move_home_or_wait(reason):
+                return False
+        if why := await self._try_move_home(reason):
+            self.notify(Notice(kind="error", text=f"{reason}, but it could not come home: {why}", unreliable=True))
+            if not self._holds_opens:  # the open goes on, and may block until the guest is at home
+                self._tasks.spawn(self.recall(reason))
+        return bool(why)
+
+    async def _thaw_if_away(self, files: FileServerLink, attempt: Awaitable[bool]) -> None:
+        """Await an ``attempt`` to bring the frozen guest home, and thaw the guest if that returns True."""
+        try:
+            if is_away := await attempt:
+                await self._drop_cached_pages(files)  # the pages that the host was given meanwhile
+        finally:
+            self._is_coming, self._touched = False, {}
+        if is_away:  # only now: its next fault would otherwise find it still coming home, and nobody would thaw it
+            await self._ask(StandStill(id=next(self._numbers), on=False))
 
     async def ask_closed(self, what: str, index: int, links: int) -> bool:
         """Send a query of :mod:`mig.agent.resources.closed_locks`. The answer is no during a move, and from an older keeper."""
@@ -218,12 +241,7 @@ class ConflictResolver:
         if isinstance(m, fileserver_queries.Used):
             await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=comes).to_map())
         if first:
-            try:
-                waited = await self._bring_home(files, m.path, m.pid)
-            finally:
-                self._is_coming, self._touched = False, {}
-            if waited:  # only now: its next fault would otherwise find it still coming home, and nobody would thaw it
-                await self._ask(StandStill(id=next(self._numbers), on=False))
+            await self._thaw_if_away(files, self._bring_home(files, m.path, m.pid))
 
     async def _wait_for_move(self) -> None:
         """Wait for the end of a move whose copy may already run. The query may be the copy's, and must not go to the frozen original's
@@ -259,26 +277,15 @@ class ConflictResolver:
         """Bring the guest home. Return True if it must instead be thawed where it is, and will then fault on the page again."""
         await self._drop_cached_pages(files)
         who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
-        if waited := await self._move_home_or_wait(f"{who} at home uses memory of {path} that it uses too", may_pass=True):
-            await self._drop_cached_pages(files)  # the pages that the host was given meanwhile
-        return waited
+        return await self._move_home_or_wait(f"{who} at home uses memory of {path} that it uses too", may_pass=True)
 
     async def _move_home_or_wait(self, reason: str, *, may_pass: bool = False) -> bool:
         """Move the guest home, or else pause. Return True if it is still away and must be thawed. ``may_pass``: waiting may end the
         conflict.
         """
-        await self._guest.until(lambda life: not life.is_busy)  # a move in progress takes the guest along, or is aborted
-        if not self._can_ask:
-            return False
         if time.monotonic() - self._waited_at > WAITS_S[1]:
             self._wait = WAITS_S[0]
-        if not self._is_checkpointed():
-            why = await self._move_home(reason)
-        elif may_pass and self._wait < CHECKPOINTED_WAIT_S:
-            why = "no checkpoints would be taken there"
-        else:
-            why = await self._move_home(f"{reason}; it has no checkpoints until it leaves home again")
-        if not why:
+        if not (why := await self._try_move_home(reason, may_pass=may_pass)):
             self._wait = WAITS_S[0]
             return False
         log.warning("%s; the guest cannot come home, so it waits: %s", reason, why)
@@ -286,6 +293,17 @@ class ConflictResolver:
         await asyncio.sleep(self._wait)
         self.waits_for, self._wait, self._waited_at = "", min(2 * self._wait, WAITS_S[1]), time.monotonic()
         return True
+
+    async def _try_move_home(self, reason: str, *, may_pass: bool = False) -> str:
+        """Return why the guest is still away after one attempt, or ""."""
+        await self._guest.until(lambda life: not life.is_busy)  # a move in progress takes the guest along, or is aborted
+        if not self._can_ask:
+            return ""
+        if not self._is_checkpointed():
+            return await self._move_home(reason)
+        if may_pass and self._wait < CHECKPOINTED_WAIT_S:
+            return "no checkpoints would be taken there"
+        return await self._move_home(f"{reason}; it has no checkpoints until it leaves home again")
 
     async def _drop_cached_pages(self, files: FileServerLink) -> None:
         for key, path in list(self._touched.items()):
@@ -299,7 +317,8 @@ class ConflictResolver:
         async def reply(m: Message) -> None:
             nonlocal failure
             if isinstance(m, Moved) and not m.ok:
-                failure = MigError.from_wire(m.error).message
+                error = MigError.from_wire(m.error)
+                failure = ": ".join([error.message, *error.reasons[:1]])
 
         order = Move(to=self._guest.node, kind="home", reason=reason, auto=True, memory_mode="post-copy", hold_s=STAY_S)
         self.needs_home = True

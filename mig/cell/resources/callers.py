@@ -119,8 +119,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         if (call := await _call(m.tid)).nr in (_WRITE, _WRITEV, _PWRITEV2):
             await asyncio.to_thread(tracers.stale_appends.watch, m.tid, call.args[0] & 0xFFFFFFFF, m.ino)
         return call.nr in (_WRITEV, _PWRITEV, _PWRITEV2) and call.args[2] > MAX_BUFFERS
-    if m.what == WILL_LOCK:  # what the C library opens for itself is closed on exec
-        return os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
+    if m.what == WILL_LOCK and os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) not in _LOCKERS:
+        return False
     call = await _call(m.tid)
     if m.what == LINKS_TO_ROOT:  # this call has passed its tracepoint already
         if await asyncio.to_thread(_names_process, call, m.tid):
@@ -134,8 +134,10 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         else:
             await asyncio.to_thread(tracers.stale_appends.watch_flagged, str(guest.cell.guest_cgroup.path), path)
         return False
-    if m.what == OPENS_PIPE:
-        return _opens(call, without=os.O_PATH)
+    if m.what in (OPENS_PIPE, WILL_LOCK):  # a directory that the C library opens for itself is closed on exec
+        if on := _opens(call, without=os.O_PATH if m.what == OPENS_PIPE else os.O_CLOEXEC):
+            tracers.opens.add(m.tid, call)
+        return on
     if m.what == MODIFIES:
         return await asyncio.to_thread(_modifies, call, m.tid)
     if m.what == BY_DESCRIPTOR:

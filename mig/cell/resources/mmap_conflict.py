@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
+from mig.cell.resources.pending_opens import PendingOpens
 from mig.deputy import short_writes
 from mig.homefs.client.prefetch import is_homes
 from mig.homefs.inode_numbers import may_be
@@ -17,19 +18,23 @@ from mig.messages.message import Message
 _FUTEX_WAITV = 449
 
 
-async def answer(guest: Guest, m: Mapped | StandStill, tell: Callable[[Message], Awaitable[None]], *, stands: bool) -> None:
+async def answer(
+    guest: Guest, m: Mapped | StandStill, tell: Callable[[Message], Awaitable[None]], opens: PendingOpens, is_held: Callable[[], bool]
+) -> None:
     """Report whether the guest maps a file, or freeze or thaw the guest, as ``m`` requests.
 
-    ``stands`` means that a move or checkpoint has already frozen the guest, so the freezer is left alone. A thread that waits in the
-    kernel for home's reply freezes only after that reply.
+    ``is_held`` means that a move or checkpoint has already frozen the guest, so the freezer is left alone. A thread that waits in the
+    kernel for home's reply freezes only after that reply. A thaw makes the pending ``opens`` fail.
     """
-    on = True
     if isinstance(m, Mapped):
         on = await asyncio.to_thread(_has_mapped, guest.pids(), m.ino, m.sleeps)
-    elif not stands:
-        on = m.on
-        group = guest.cell.guest_cgroup
-        group.begin_to_freeze() if on else short_writes.thaw(group)
+    else:
+        while opens and not m.on:
+            await (asyncio.sleep(0.01) if is_held() else asyncio.to_thread(opens.fail))
+        opens.is_stalled, on = m.on, m.on or is_held()
+        if not is_held():
+            group = guest.cell.guest_cgroup
+            group.begin_to_freeze() if on else short_writes.thaw(group)
     await tell(Answer(id=m.id, on=on))
 
 

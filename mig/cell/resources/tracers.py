@@ -15,6 +15,7 @@ from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
+from mig.cell.resources.pending_opens import PendingOpens
 from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
@@ -34,6 +35,7 @@ class Tracers:
         self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.size_limits = SizeLimits(self._calls.note_failure)
+        self.opens = PendingOpens()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: DeathSignals | None = None
