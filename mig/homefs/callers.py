@@ -27,6 +27,8 @@ OPENS_PIPE, WILL_LOCK, LOCKED_DIRECTORY = "pipe", "locker", "locked"
 """More queries: is the thread opening this named pipe; is it flock(1) or a shell, which open a directory only to lock it; has any
 process of the guest locked a directory?
 """
+CLOSED_PIPE = "closed pipe"
+"""The query whether no process of the guest has this named pipe open."""
 BY_DESCRIPTOR = "fstat"
 """The query whether a thread asks for the status of a descriptor, not of a name."""
 BY_NAME = "named"

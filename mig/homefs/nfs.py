@@ -1,8 +1,9 @@
 """Nodes on NFS, where a descriptor is neither harmless nor a hold on its inode.
 
 Linux does not remove a name that has any descriptor, even an ``O_PATH`` one.  It renames the file to ``.nfsXXXX`` until the last close
-(*silly rename*), so listings show it and ``rmdir`` fails.  The descriptor of a file or symbolic link is therefore *transient*: it lasts
+(*silly rename*), so listings show it and ``rmdir`` fails.  The descriptor of any non-directory is therefore *transient*: it lasts
 only while a request uses the node, or the guest has it open.  The host's relay orders the last close before whatever follows it.
+FUSE does not report the open of a named pipe, so :mod:`mig.homefs.special.home_only` holds those that the guest may have open.
 
 Another client can delete a file in spite of a descriptor, and the server may give its inode number to the next one.
 """

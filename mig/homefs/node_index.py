@@ -78,12 +78,12 @@ class NodeIndex:
                 self._close_if_unused(node)
 
     def _close_if_unused(self, node: Node) -> None:
-        if node.fd >= 0 and not node.handles and node.id in self.by_id and node not in self._holds:
+        if node.is_transient and node.fd >= 0 and not node.handles and node.id in self.by_id and node not in self._holds:
             self._close(node)
 
     def _found_on_nfs(self, node: Node) -> None:
         """Record that the calling thread has looked up ``node``.  Needs the lock."""
-        node.finder, node.is_transient = syscalls.file_ids(), node.regular or stat.S_ISLNK(node.passable[0])
+        node.finder = syscalls.file_ids()
         if not node.is_transient:
             return
         self._holds.add(node)
@@ -139,6 +139,7 @@ class NodeIndex:
         above = self.by_id.get(parent)
         node.is_on_nfs = above.is_on_nfs if above is not None and above.key[0] == key[0] else openers.filesystem(fd) == openers.NFS
         node.identity = _identity(node, fd) if node.is_on_nfs else b""
+        node.is_transient = node.is_on_nfs and not stat.S_ISDIR(st.st_mode)
         self.by_id[node.id] = self._by_key[key] = node
         self._count_open(node)
         return node

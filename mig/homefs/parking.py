@@ -52,7 +52,7 @@ class ParkedNodes:
         node.attrs_until = node.bare_until = 0.0
         node.mount = 0
         if fd < 0:
-            if node.is_transient and node.sent_version is not None and settled(node.sent_version):
+            if node.is_transient and kind in (stat.S_IFREG, stat.S_IFLNK) and node.sent_version is not None and settled(node.sent_version):
                 self._nodes[node.key] = node, node.sent_version
             return
         try:

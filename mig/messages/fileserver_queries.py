@@ -112,7 +112,7 @@ class OwnPipe(Message, op="pipe", by="the file server"):
     file: tuple[int, int]
     """Device and inode."""
     names: list[str]
-    """Paths that have just led to the pipe."""
+    """Paths that have just led to the pipe; none if the guest is about to remove it."""
 
 
 QUESTIONS = (Used, Offer, Lacks, Dying, Caller, Opened, Unwritten, Doubt, OwnPipe)

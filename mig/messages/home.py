@@ -776,6 +776,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``offset``: is it in a call with an explicit offset?
     * ``border``: was its program told to stay on one file system, and not to start at this mount point of home?
     * ``pipe``: is it opening a file?
+    * ``closed pipe``: does no process of the guest have this named pipe open?
     * ``locker``: is it flock(1) or a shell?
     * ``locked``: has any process of the guest locked a directory at home?
     * ``executes``: is the file the program of any process of the guest?

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from mig import standby
+from mig.homefs import nfs
 from mig.homefs.guest import Key
 from mig.kernel import as_owner, fanotify, fifo_openers, inotify, libc, openers, procfs
 from mig.process_names import NAMES
@@ -38,6 +39,10 @@ class _Pipe:
     @property
     def path(self) -> str:
         return os.readlink(f"/proc/self/fd/{self.fd}")
+
+    @property
+    def is_removed(self) -> bool:
+        return os.fstat(self.fd).st_nlink <= nfs.is_silly_renamed(self.fd)
 
     def watch_readers(self, owner: as_owner.Owner) -> None:
         """Start reporting closes by :meth:`had_reader`. Raises ``OSError``."""
@@ -86,7 +91,10 @@ class FifoPeers:
         self._tasks: Tasks | None = None
 
     def add(self, key: Key, names: list[str]) -> None:
-        """Monitor the pipe ``key``, which one of ``names`` leads to unless it has been removed."""
+        """Monitor the pipe ``key``, which one of ``names`` leads to unless it has been removed. Without names, stop that."""
+        if not names and key in self._pipes:
+            self.read_events()
+            self._forget(key)
         for name in names:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 fd = as_owner.if_denied(self._owner(), os.open, name, os.O_PATH | os.O_CLOEXEC)
@@ -113,7 +121,7 @@ class FifoPeers:
             if (is_away := self._is_away()) is None:
                 continue
             self.read_events()
-            for key in [key for key, p in self._pipes.items() if not is_away or self._is_held(key) or not os.fstat(p.fd).st_nlink]:
+            for key in [key for key, p in self._pipes.items() if not is_away or self._is_held(key) or p.is_removed]:
                 self._forget(key)
             if self._pipes:
                 self._watch()

@@ -18,6 +18,7 @@ from mig.homefs.callers import (
     AT_POSITION,
     BY_DESCRIPTOR,
     BY_NAME,
+    CLOSED_PIPE,
     EXECUTES,
     IS_TOO_LONG,
     LINKS_TO_PROC,
@@ -97,6 +98,8 @@ async def _move_dentries(guest: Guest, paths: list[str]) -> None:
 async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
     if m.what == LOCKED_DIRECTORY:
         return await asyncio.to_thread(_has_locked_directory, guest.pids())
+    if m.what == CLOSED_PIPE:
+        return await asyncio.to_thread(_has_closed_pipe, guest.pids(), m.ino)
     if m.what == RENAMED:
         await follow_renames(guest, [m.path or "/"])
         return False
@@ -241,6 +244,18 @@ def _names_process(call: procfs.Syscall, tid: int) -> bool:
     except OSError:
         return False  # another thread has unmapped the path
     return re.search(rb"./proc/+[1-9]", path) is not None
+
+
+def _has_closed_pipe(pids: list[int], ino: int) -> bool:
+    """Return whether no process has the named pipe ``ino`` open, or is in an open that may be of it."""
+    for pid in map(procfs.live_thread, pids):
+        with contextlib.suppress(ProcessLookupError):
+            if any((call := procfs.syscall(pid, tid)) and _opens(call, without=0) for tid in procfs.threads(pid)):
+                return False
+        with contextlib.suppress(ProcessLookupError):
+            if any(d.ino == ino for d in procfs.descriptors(pid).values()):
+                return False
+    return True
 
 
 def _has_locked_directory(pids: list[int]) -> bool:

@@ -6,7 +6,9 @@ A guest that uses one comes home.  The file server sees only the lookup and the 
 
 from __future__ import annotations
 
+import contextlib
 import os
+import queue
 import stat
 import threading
 import time
@@ -16,7 +18,7 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs import threads
 from mig.homefs.access_log import Do, Table
-from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
+from mig.homefs.callers import CLOSED_PIPE, LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
 from mig.homefs.guest import Key
 from mig.homefs.node import Node
 from mig.homefs.operations import Deferred, Operations, Request
@@ -28,6 +30,8 @@ _TO_WALK = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags of open(2) that show a directory walk: neither flock(1) nor a shell's redirection uses them."""
 _LOCALE = b"LC_MESSAGES"
 """A directory that glibc tries to open as a file in every process."""
+_ANSWER_S = 1.0
+"""Seconds for which an UNLINK waits for the keeper, whose answer may depend on a later request."""
 _SYNCER_S = 1.0
 """Seconds for which a thread that has synced a directory is known to be neither flock(1) nor a shell, unless it executes a program."""
 
@@ -50,7 +54,7 @@ class HomeOnlyLayer:
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with the handlers of this layer."""
         own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir, p.FSYNCDIR: self._fsyncdir, p.OPEN: self._open}
-        return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
+        return table | {op: partial(do, inner=table[op]) for op, do in (own | {p.UNLINK: self._unlink}).items()}
 
     def poll_directories(self) -> None:
         """Check for locks on directories for as long as the guest has any open."""
@@ -67,7 +71,26 @@ class HomeOnlyLayer:
             self._own(node)
         return reply
 
+    def _unlink(self, r: Request, inner: Do) -> bytes | int | Deferred:
+        """On NFS, first close the agent's descriptor of the guest's own pipe, and ours unless the guest has it open."""
+        nodes = self._o.nodes
+        node = nodes.dentry(r.node, p.name_at(r.body, 0)) if nodes.own_pipes and r.uid else None
+        if node is None or not node.is_on_nfs or node.is_transient or not stat.S_ISFIFO(node.passable[0]):
+            return inner(r)
+        if os.stat(nodes.get(node.id).fd).st_nlink > 1:  # programs at home can still open it
+            return inner(r)
+        self._on_own_pipe(node.key, [])  # the agent handles that before the query
+        self._ask(CLOSED_PIPE, r.pid, node.number, (answers := queue.SimpleQueue[bool]()).put)
+        with contextlib.suppress(queue.Empty):
+            node.is_transient = answers.get(timeout=_ANSWER_S)
+        try:
+            return inner(r)
+        except OSError:
+            self._own(nodes.get(node.id))
+            raise
+
     def _own(self, node: Node) -> None:
+        node.is_transient = False
         self._o.nodes.own_pipes.add(node.key)
         link = f"/proc/{os.getpid()}/fd/{node.fd}"
         self._on_own_pipe(node.key, [link, procfs.readlink(f"/proc/self/fd/{node.fd}")])

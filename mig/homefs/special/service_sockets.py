@@ -89,12 +89,10 @@ class SocketProxies:
             known = name.kind if name is not None else 0
         if known == kind:
             return then()
-        if name is None:
-            return self._bind(node, fd, kind, then)
-        self._withdraw(node, partial(self._bind, node, fd, kind, then) if kind else then)
+        self._withdraw(node, partial(self._bind, node, self._files.add(fd), kind, then) if kind else then)  # fd may be transient
 
-    def _bind(self, node: int, fd: int, kind: int, then: Callable[[], None]) -> None:
-        name = _Name(self._files.add(fd), kind, [then])
+    def _bind(self, node: int, number: int, kind: int, then: Callable[[], None]) -> None:
+        name = _Name(number, kind, [then])
         with self._lock:
             self._names[node] = name
             oldest = next(iter(self._names)) if len(self._names) > MOST else 0

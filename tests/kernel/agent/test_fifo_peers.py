@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mig.agent.resources import fifo_peers
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 
 _READ = """
 import ctypes, os, sys
@@ -39,3 +40,16 @@ def test_a_reader_is_noticed_before_linux_6_10(tmp_path: Path, monkeypatch: pyte
 
     asyncio.run(watch())
     assert losses == [(pipe, False)] * is_reported
+
+
+def test_a_pipe_is_closed_before_the_guest_removes_it(tmp_path: Path) -> None:
+    """NFS would rename it to .nfsXXXX."""
+    os.mkfifo(pipe := str(tmp_path / "pipe"))
+
+    async def watch() -> None:
+        with contextlib.closing(fifo_peers.FifoPeers(lambda: True, lambda key: False, print, print)) as peers:
+            for names in ([pipe], []):
+                peers.add(libc.identity(pipe), names)
+                assert (pipe in procfs.targets([os.getpid()])[os.getpid()].values()) == bool(names)
+
+    asyncio.run(watch())
