@@ -95,8 +95,7 @@ class Node:
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
     is_on_nfs: bool = False
     is_transient: bool = False  # its descriptor: mig.homefs.nfs
-    finder: FileIds | None = None  # on NFS, which may squash root: the credentials of its last lookup
-    opener: FileIds | None = None  # the credentials of its last open; lock requests run as root, which NFS may squash
+    user: FileIds | None = None  # for a server that squashes root: the credentials of its last open, or on NFS of a lookup while closed
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking
     mount: int = 0  # the ID of its descriptor's mount, once parking has asked

@@ -83,7 +83,8 @@ class NodeIndex:
 
     def _found_on_nfs(self, node: Node) -> None:
         """Record that the calling thread has looked up ``node``.  Needs the lock."""
-        node.finder = syscalls.file_ids()
+        if not (node.handles and node.user):  # a lock request needs those of the open
+            node.user = syscalls.file_ids()
         if not node.is_transient:
             return
         self._holds.add(node)
@@ -188,9 +189,9 @@ class NodeIndex:
 
     def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
         """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
-        if directory.finder is None:
+        if not directory.is_on_nfs:
             return self._stat_by_path(directory, name)
-        with syscalls.with_file_ids(directory.finder):
+        with syscalls.with_file_ids(directory.user):
             return self._stat_by_path(directory, name)
 
     def _stat_by_path(self, directory: Node, name: bytes) -> os.stat_result | None:
@@ -272,7 +273,7 @@ class NodeIndex:
             closed[node.id] = node
             node = self.by_id[node.parent]
         for node in reversed(closed.values()):
-            with syscalls.with_file_ids(node.finder):
+            with syscalls.with_file_ids(node.user if node.is_on_nfs else None):
                 fd = _open_again(node, self.by_id[node.parent].fd)
             if fd < 0:
                 self._holds.note_replaced(node)

@@ -281,7 +281,7 @@ class Operations(NameOperations):
         no_flush = r.uid != 0 and not flags & os.O_ACCMODE and node.is_code and not self.locks.has_record_locks(node.id)
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
-        node.opener = syscalls.file_ids()
+        node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
         opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
         if self.databases.is_leaving_home(r.uid):

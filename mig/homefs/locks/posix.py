@@ -287,7 +287,7 @@ class RecordLocks:
 
     def _open(self, node: int, access: int) -> int:
         """Open a private description for a lock owner.  Write locks need ``access`` to include writing."""
-        return as_owner.if_denied(self._nodes.get(node).opener, os.open, self._nodes.path(node), access | os.O_CLOEXEC)
+        return as_owner.if_denied(self._nodes.get(node).user, os.open, self._nodes.path(node), access | os.O_CLOEXEC)
 
     def _change_description(self, o: LockOwner) -> None:
         """Move the owner's locks to a read-write description, because its current one does not allow the requested kind of lock."""
