@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Set
 from typing import NamedTuple
 
 from mig.kernel import libc, procfs
@@ -37,8 +37,9 @@ _tables = IdleCache(_read)
 
 
 def scan(
-    but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False
-) -> Iterator[tuple[int, dict[int, str]]]:
+    but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False,
+    wanted: Set[str] = frozenset(), cached: bool = True,
+) -> Iterator[tuple[int, dict[int, str]]]:  # fmt: skip
     """Yield the PID and the link targets of all processes ``but`` these. Blocking. The caller must not change them.
 
     Paths are included only if ``named``, and ``file_servers`` only on request. Those have a descriptor for each file that they cache, and
@@ -46,9 +47,15 @@ def scan(
 
     One pass misses a descriptor that is renumbered meanwhile, as by each redirection in a shell. So a process that ``is_likely`` to have
     what the caller seeks is yielded again, until it has slept through a whole pass and the caller's use of it.
+
+    Stolen time can hide another process's run. So its descriptors of ``wanted`` targets are verified, or without ``cached`` all of them.
     """
+
+    def is_stale(pid: int, table: _Table) -> bool:
+        return not cached or _has_changed(pid, table.unnamed, wanted) or (named and _has_changed(pid, table.named, wanted))
+
     began = time.monotonic()
-    for pid, table in _tables.scan(but):
+    for pid, table in _tables.scan(but, is_stale):
         if table.is_file_server and file_servers:
             yield pid, procfs.targets([pid]).get(pid, {})
         elif named:
@@ -57,6 +64,15 @@ def scan(
             yield pid, table.unnamed
         if is_likely(pid) and not table.is_file_server and _has_run(pid, table.activity):
             yield from ((pid, targets) for targets in _reread(pid))
+
+
+def _has_changed(pid: int, targets: dict[int, str], wanted: Set[str]) -> bool:
+    if wanted.isdisjoint(targets.values()):
+        return False
+    try:
+        return any(procfs.readlink(f"/proc/{pid}/fd/{fd}") != target for fd, target in targets.items() if target in wanted)
+    except OSError:
+        return True
 
 
 def _activity(pid: int) -> object:

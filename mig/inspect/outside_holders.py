@@ -87,7 +87,9 @@ class OutsideHolders:
             return root is not None and (pid in ancestors or _session(pid) == root.sid)
 
         ancestors = process_scan.ancestors(root.pid) if root else set()
-        for pid, targets in open_files.scan(self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative):
+        for pid, targets in open_files.scan(
+            self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder
+        ):
             search(pid, targets)
             if self._ptys:
                 self._found_terminal(pid)

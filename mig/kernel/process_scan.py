@@ -59,13 +59,18 @@ class IdleCache(Generic[T]):
         self._known: dict[int, tuple[int, float, T]] = {}  # the CPU time and the monotonic time of each result
         os.register_at_fork(after_in_child=lambda: self._known.clear())  # a child may have another PID namespace
 
-    def scan(self, but: Container[int] = ()) -> Iterator[tuple[int, T]]:
-        """Yield the PID and the result of all processes ``but`` these. Those that exit or may not be read are left out."""
+    def scan(self, but: Container[int] = (), is_stale: Callable[[int, T], bool] = lambda pid, result: False) -> Iterator[tuple[int, T]]:
+        """Yield the PID and the result of all processes ``but`` these. Those that exit or may not be read are left out.
+
+        On a virtual machine the clock omits a run that falls into stolen time. So ``is_stale`` can reject a cached result.
+        """
         before, after = self._known, {}
         for pid in pids(but):
             used, now, known = cpu_ns(pid), time.monotonic(), before.get(pid)  # the clock first: the process may run while it is read
             try:
-                after[pid] = known if known and known[0] == used > 0 and now - known[1] > TICKS_S else (used, now, self._read(pid))
+                if not (known and known[0] == used > 0 and now - known[1] > TICKS_S) or is_stale(pid, known[2]):
+                    known = used, now, self._read(pid)
+                after[pid] = known
             except (FileNotFoundError, ProcessLookupError, PermissionError):
                 continue
             yield pid, after[pid][2]

@@ -155,3 +155,20 @@ def test_a_holder_that_forks_and_exits_during_the_scan_is_found_in_its_child(tmp
             assert [file.fd for file in gather(job).shared_files] == [1]
         finally:
             os.killpg(shell.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_holder_in_another_session_is_found_after_a_run_in_stolen_time(tmp_path, monkeypatch, is_named):
+    os.mkfifo(tmp_path / "pipe")
+    run = "os.open('pipe', os.O_RDWR)" if is_named else "(os.dup(1), os.close(1))"
+    code = f"import signal; signal.signal(signal.SIGUSR1, lambda *_: ({run}, libc.prctl(15, b'woken')))"
+    with open(tmp_path / "out", "w") as out, running(code, cwd=tmp_path, stdout=out) as other:
+        monkeypatch.setattr(process_scan, "cpu_ns", lambda pid, real=process_scan.cpu_ns: 1 if pid == other.pid else real(pid))
+        with running(run * is_named, cwd=tmp_path, stdout=out) as job:
+            out.close()
+            gather(job.pid)
+            other.send_signal(signal.SIGUSR1)
+            until(lambda: procfs.comm(other.pid) == "woken", "it does not wake up")
+            wait_until_asleep(other.pid)
+            facts = gather(job.pid)
+    assert facts.shared_files and bool(facts.reasons) == is_named
