@@ -40,7 +40,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
 from mig.inspect import overlooked, sockets
 from mig.inspect.facts import gather
-from mig.kernel import filelocks, pidfd, procfs
+from mig.kernel import as_owner, filelocks, pidfd, procfs
 from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
@@ -485,7 +485,7 @@ class HostSource(SourceBase):
         with self.keeper.criu_crash.risked():
             await self.dump(self.facts.pid, self.prepared.cell.freezer)
         if self.keeper.positions is not None and self.facts.shared_files:
-            await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets)
+            await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets, as_owner.of(self.facts))
         await self.keeper.tracers.size_limits.check()
         self.keeper.withheld.give_back(self.img)
         images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])

@@ -37,7 +37,7 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
     (r"Can't dump file \d+ of that type", Cause("it has a device or a kind of file open that cannot be moved", _AT_HOME)),
     (r"ghost file .* increase limit", Cause(
         "a deleted file that it has open is too large to travel (limit 64 MiB)", "let the program close it, or give it a name again")),
-    (r"(Can't stat path|Can't link remap).*Permission denied", Cause(
+    (r"(Can't stat path|Can't link remap|Can't open file .* on restore).*Permission denied", Cause(
         "root cannot reach one of its files, as on NFS with root_squash",
         "let its processes have the same user and groups, no sandbox, and access to its files, or keep those on a local disk")),
     (r"Unaccessible path opened|bad size|bad mode|bad build-ID|Can't open file .* on restore", Cause(

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mig.channels.desktop import X11
 from mig.cpu import features, programs
-from mig.inspect import device_users, own_sockets, process, rights, sandbox, sandbox_survey, sockets, sysv
+from mig.inspect import device_users, own_sockets, process, rights, sandbox, sandbox_survey, sockets, sysv, unreachable
 from mig.inspect.against.pipes import is_two_way, pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
@@ -151,6 +151,9 @@ def _sandbox(
         found = sandbox_survey.at_home(members)
     else:
         found = sandbox_survey.Survey() if arrived is None else sandbox_survey.in_cell(members, *arrived, given, at_home=at_home)
+    has_owner = found.sandbox is None and rights.common_groups(list(seen.values())) is not None
+    if not has_owner and (at_home or not scene.guest) and (denied := list(unreachable.obstacles(members, found.sandbox))):
+        found.obstacles = denied[:1] + [o for o in found.obstacles if o.kind != "outside-view"]  # the survey was denied too
     if found.obstacles or (found.sandbox is not None and found.sandbox.view):
         scene = dataclasses.replace(scene, mounts=None)  # a sandbox may have files of other mount namespaces; the survey judges them
     if found.obstacles or (scene.guest and found.sandbox is None):  # CRIU itself fails in any other guest that uses Landlock

@@ -26,7 +26,7 @@ from mig.criu.sandbox_images import GIVEN, check_given
 from mig.errors import MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.inode_numbers import may_be
-from mig.kernel import filelocks, libc, procfs
+from mig.kernel import as_owner, filelocks, libc, procfs
 from mig.model import SharedFile
 
 _AT_ONCE = 200
@@ -51,10 +51,12 @@ def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
     return {}
 
 
-def _path(fd: int) -> str | None:
-    """Return the path of ``fd``, or None if that path no longer refers to the same file."""
+def _path(fd: int, owner: as_owner.Owner) -> str | None:
+    """Return the path of ``fd``, or None if that path no longer refers to the same file. Raises ``OSError`` if that is unknown."""
     path = os.readlink(f"/proc/self/fd/{fd}")
-    return path if os.path.lexists(path) and os.path.samestat(os.lstat(path), os.fstat(fd)) else None
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        return path if os.path.samestat(as_owner.if_denied(owner, os.lstat, path), os.fstat(fd)) else None
+    return None
 
 
 def _has_others(root: str, m: Mark) -> bool:
@@ -172,7 +174,7 @@ class SharedOffsets:
             self._fds[index] = copy
             self._real.add(index)
 
-    def mark(self, img: str, targets: procfs.Targets) -> None:
+    def mark(self, img: str, targets: procfs.Targets, owner: as_owner.Owner) -> None:
         """Mark the shared files in the images of the frozen, dumped guest. Blocking. Raises :class:`MoveFailed`."""
         if not self._real:
             return
@@ -180,7 +182,8 @@ class SharedOffsets:
             with self._lock:
                 self._take_out()
                 if self.external:
-                    criu_offsets.name_external(img, {k: GIVEN if self._given else _path(self._fds[i]) for k, i in self.external.items()})
+                    names = {k: GIVEN if self._given else _path(self._fds[i], owner) for k, i in self.external.items()}
+                    criu_offsets.name_external(img, names)
                 criu_offsets.mark(img, {i: self._settle(i) for i in self._real}, targets)
                 if self._given:
                     check_given(img)

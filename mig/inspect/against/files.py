@@ -34,6 +34,11 @@ KINDS = {
         "move it when it has left that directory, or run it at home",
         "CRIU opens files by their paths, and the kernel accepts none that long.",
     ),
+    "unreachable": Kind(
+        "{who} uses {what}, which root cannot reach (as on NFS with root_squash), and {other}",
+        "let others search the directories above it (chmod o+x), keep it on a local disk, or run the program at home",
+        "CRIU repeats a denied call as the job's user, but only if all processes have the same user and groups, and no sandbox.",
+    ),
     "ghost": Kind(
         "{who} uses the deleted file {what} ({fd}) of {other} MiB; up to 64 MiB of a deleted file travel along, 4000 MiB in /dev/shm",
         "let it close that file, or run it at home; if it is a program or library that was replaced, start it again",

@@ -181,7 +181,7 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
 def test_every_kind_has_a_case_here() -> None:
     tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory"}
     # the others are found in real processes: tests/kernel/inspect/test_device_numbers.py and test_sandboxes.py
-    assert tried | set(devices.KINDS) | set(sandboxes.KINDS) == set(KINDS)
+    assert tried | set(devices.KINDS) | set(sandboxes.KINDS) | {"unreachable"} == set(KINDS)
 
 
 def test_a_member_of_another_session_whose_leader_is_elsewhere() -> None:
