@@ -14,6 +14,7 @@ import argparse
 import asyncio
 import contextlib
 import ctypes
+import gc
 import importlib
 import json
 import logging
@@ -234,6 +235,7 @@ def main() -> None:
     spawn.set_title([sys.executable, "-m", "omdiscd.guests.forkserver"])
     before = os.getpriority(os.PRIO_PROCESS, 0)
     os.setpriority(os.PRIO_PROCESS, 0, _IDLE)
+    gc.disable()  # one collection follows the imports
     for module in MODULES:
         importlib.import_module(module)
     with contextlib.suppress(ImportError):  # no CRIU: the move will tell
@@ -250,6 +252,7 @@ def main() -> None:
     except PermissionError:
         return  # helpers would inherit the low priority; let omdiscd execute them instead
     heap.prepare_for_forks()
+    gc.enable()
     _send(control, Ready())
     _serve(control)
 
