@@ -214,10 +214,4 @@ def _read(file: Path, missing: Any) -> Any:
 
 
 def _write(file: Path, value: Any) -> None:
-    fresh = file.with_name(f"{file.name}.new")
-    with open(fresh, "wb") as f:
-        f.write(wire.dumps(value))
-        f.flush()
-        os.fsync(f.fileno())
-    fresh.rename(file)
-    files.sync(str(file.parent))
+    files.write_atomically(file, wire.dumps(value))

@@ -150,9 +150,7 @@ def forget_reads(directory: Path, large: Container[tuple[int, int]]) -> None:
     for path in (directory / str(n) for n in _numbers(directory)):
         records = [(r, r[1][:2] if r[0] == "hashed" else r[1:]) for r in _records(path.read_bytes()) if _vouches(r)]
         if kept := [msgpack.packb(r) for r, key in records if tuple(key) in large]:
-            (fresh := directory / "new").write_bytes(b"".join(kept))
-            files.sync(str(fresh))
-            fresh.rename(path)
+            files.write_atomically(path, b"".join(kept))
         else:
             path.unlink()
 

@@ -46,10 +46,7 @@ class Scanner:
                 if paths:
                     now[taken] = paths
             if now != before:
-                (fresh := self._kept.directory / f"{OUTDATED}.tmp").write_bytes(msgpack.packb(list(now.items())))
-                files.sync(str(fresh))
-                fresh.rename(self._kept.directory / OUTDATED)
-                files.sync(str(self._kept.directory))
+                files.write_atomically(self._kept.directory / OUTDATED, msgpack.packb(list(now.items())))
 
     def _load(self, number: int) -> tuple[float, list[Entry]]:
         with contextlib.suppress(Damaged):  # it is never used, or was pruned just now

@@ -147,11 +147,7 @@ class Replica:
             inodes = [os.lstat(os.fsencode(tree) + path).st_ino for path in self.table.paths()]
             when = time.time_ns()
             time.sleep(SETTLE_NS / 1e9)  # whatever is changed from now on has a later ctime
-            fresh = self.directory / "laid.new"
-            fresh.write_bytes(msgpack.packb((when, inodes)))
-            files.sync(str(fresh))
-            fresh.rename(self.directory / "laid")
-            files.sync(str(self.directory))
+            files.write_atomically(self.directory / "laid", msgpack.packb((when, inodes)))
 
     def lacking(self) -> list[str]:
         """Return the paths that the job waits for and that have not been fetched yet."""

@@ -274,3 +274,13 @@ def sync(path: str) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def write_atomically(path: str | os.PathLike[str], data: bytes) -> None:
+    """Replace the file ``path`` on disk.  A power failure leaves the old or the new contents.  Raises ``OSError``."""
+    with open(fresh := f"{os.fspath(path)}.tmp", "wb") as f:
+        f.write(data)
+        f.flush()
+        os.fsync(f.fileno())
+    os.replace(fresh, path)
+    sync(os.path.dirname(path))

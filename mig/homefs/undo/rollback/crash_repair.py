@@ -122,11 +122,10 @@ class _Repair:
             if g.slots[0] != GIVEN_UP:
                 r.SETTLED.pack_into(g.slots, r.SETTLED_AT, g.settled, 0)
                 r.WRITTEN.pack_into(g.slots, r.WRITTEN_AT, 0)
-            _write(f"{g.path}/sums", bytes(g.sums))
-            _write(f"{g.path}/seen", bytes(g.slots))
+            files.write_atomically(f"{g.path}/sums", bytes(g.sums))
+            files.write_atomically(f"{g.path}/seen", bytes(g.slots))
             head = r.BEGINNING.pack(r.MAGIC, r.begun(g.head) + 1)  # another log than that of the tail
-            _write(f"{g.path}/log", head + b"".join(map(r.pack, g.records)))
-            files.sync(g.path)
+            files.write_atomically(f"{g.path}/log", head + b"".join(map(r.pack, g.records)))
 
     def _history(self) -> History:
         history = History(self._directory, [u.when for u in self._earlier])
@@ -311,11 +310,3 @@ def _key(place: Directory, name: bytes) -> Key:
     """Return the key of the file ``name`` in ``place``, or NOTHING."""
     st = _look(path_of(place, name))
     return NOTHING if st is None else (st.st_dev, st.st_ino)
-
-
-def _write(file: str, content: bytes) -> None:
-    with open(f"{file}-whole", "wb") as f:
-        f.write(content)
-        f.flush()
-        os.fsync(f.fileno())
-    os.replace(f"{file}-whole", file)

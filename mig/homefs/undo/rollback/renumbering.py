@@ -52,7 +52,4 @@ def _read(directory: str) -> dict[int, bytes]:
 
 
 def _write(directory: str, tops: dict[int, bytes]) -> None:
-    (fresh := Path(directory, f"{progress.DEVICES}.new")).write_bytes(msgpack.packb(list(tops.items())))
-    files.sync(str(fresh))
-    fresh.rename(Path(directory, progress.DEVICES))
-    files.sync(directory)
+    files.write_atomically(Path(directory, progress.DEVICES), msgpack.packb(list(tops.items())))
