@@ -12,6 +12,7 @@ from pathlib import Path
 import msgpack
 
 from mig.homefs.undo import files
+from mig.homefs.undo.records import Damaged
 from mig.homefs.undo.rollback import progress, rights
 
 
@@ -28,7 +29,7 @@ def note(directory: str, devices: Collection[int], paths: Iterable[bytes], user:
 
 
 def follow(directory: str, user: rights.User) -> None:
-    """Transfer the inode numbers of recreated files to the present numbers of their devices."""
+    """Transfer the inode numbers of recreated files to the present numbers of their devices.  Raises :class:`Damaged`."""
     tops = _read(directory)
     if moved := {then: now for then, path in tops.items() if (now := _device(path, user)) not in (0, then)}:
         first = {key: was[1] for key, was in progress.first_keys(directory).items() if key[0] in moved}
@@ -45,10 +46,13 @@ def _device(path: bytes, user: rights.User) -> int:
 
 
 def _read(directory: str) -> dict[int, bytes]:
+    file = Path(directory, progress.DEVICES)
     try:
-        return dict(msgpack.unpackb(Path(directory, progress.DEVICES).read_bytes()))
+        return {int(device): os.fsencode(top) for device, top in msgpack.unpackb(file.read_bytes())}
     except FileNotFoundError:
         return {}
+    except (ValueError, TypeError) as e:
+        raise Damaged(f"{file} is damaged; if root removes it, the job can resume, but may see new inode numbers") from e
 
 
 def _write(directory: str, tops: dict[int, bytes]) -> None:

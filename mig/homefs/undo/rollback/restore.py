@@ -66,7 +66,10 @@ def undo(
         return Result([f"there is no mark {to}"])
     if begun is None and not trust and (why := _damaged(directory, numbers)):
         return Result(why)
-    renumbering.follow(directory, user)
+    try:
+        renumbering.follow(directory, user)
+    except r.Damaged as e:
+        return Result([str(e)])
     result = Result()
     with contextlib.ExitStack() as held:
         held.callback((tree := Tree(root)).close)

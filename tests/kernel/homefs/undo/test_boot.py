@@ -13,7 +13,9 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import progress, renumbering, volatile_dirs
 from mig.homefs.undo.rollback.history import History
+from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.rollback.rights import ROOT
+from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import libc
 from tests.support.kernel.boot_trial import trial
 from tests.support.kernel.squashed import private_mounts
@@ -53,3 +55,10 @@ def test_a_recreated_file_keeps_its_number_when_its_device_gets_another(tmp_path
                 renumbering.note(str(tmp_path), {device}, [bytes(top)], ROOT)
             renumbering.follow(str(tmp_path), ROOT)
             assert progress.first_keys(str(tmp_path)) == {(device, 8): (device, 7), (device, 7): (device, 8)}
+
+
+@pytest.mark.parametrize("data", [b"", b"\x01", b"\x91\x92\x01\x02"])
+def test_a_damaged_list_of_devices_is_named(tmp_path: Path, data: bytes) -> None:
+    Generation(str(tmp_path), 0).close()
+    (tmp_path / progress.DEVICES).write_bytes(data)
+    assert f"{tmp_path}/devices is damaged" in undo(str(tmp_path), 0).conflicts[0]
