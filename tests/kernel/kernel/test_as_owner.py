@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.kernel import as_owner, libc, syscalls
 
 _PR_GET_PDEATHSIG = 2
@@ -20,10 +21,11 @@ def test_a_host_cannot_claim_further_ids(uid, gid, groups, expected):
     assert as_owner.verified_groups(SimpleNamespace(uid=uid, gid=gid, groups=groups), [1000], [7, 100]) == expected
 
 
-def test_the_thread_keeps_its_credentials_and_its_parent_death_signal():
+@pytest.mark.parametrize("become", [syscalls.with_file_ids, acting_as])
+def test_the_thread_keeps_its_credentials_and_its_parent_death_signal(become):
     def switch():
         libc.pdeathsig(signal.SIGWINCH)
-        with syscalls.with_file_ids((1000, 100, (7,))):
+        with become(User(1000, 100, (7,))):
             inside = syscalls.file_ids()
         libc.prctl(_PR_GET_PDEATHSIG, ctypes.addressof(sig := ctypes.c_int()))
         return inside, syscalls.file_ids(), sig.value

@@ -20,7 +20,7 @@ _CAP_DAC_OVERRIDE = 1 << 1
 
 
 class User(NamedTuple):
-    """File system credentials."""
+    """File system credentials: :data:`syscalls.FileIds` with field names."""
 
     uid: int
     gid: int
@@ -45,13 +45,8 @@ def acting_as(user: User) -> Iterator[None]:
     if not user.uid:
         yield
         return
-    with contextlib.ExitStack() as restore:
-        restore.callback(_set_groups, tuple(os.getgroups()))
-        _set_groups(user.groups)
-        restore.callback(syscalls.setfsgid, syscalls.setfsgid(user.gid))
-        restore.callback(syscalls.setfsuid, syscalls.setfsuid(user.uid))
-        with _effective(0):
-            yield
+    with syscalls.with_file_ids(user), _effective(0):
+        yield
 
 
 @contextlib.contextmanager
@@ -109,10 +104,6 @@ def reading(read: Callable[[], T]) -> T:
     except PermissionError:
         with syscalls.as_root():
             return read()
-
-
-def _set_groups(groups: tuple[int, ...]) -> None:
-    syscalls.setgroups((ctypes.c_uint * len(groups))(*groups))
 
 
 @contextlib.contextmanager
