@@ -29,7 +29,7 @@ from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import ROOT, User
 from mig.homefs.undo.writer import copy_on_write, durable
 from mig.homefs.undo.writer.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
-from mig.homefs.undo.writer.other_writers import WriterWatch
+from mig.homefs.undo.writer.other_writers import SharedFlags
 from mig.homefs.undo.writer.replica import Replica
 from mig.homefs.undo.writer.touched import Checksum, File, state
 from mig.kernel import openers, syscalls
@@ -53,7 +53,7 @@ class UndoLog:
         self.retained = retained_dirs.RetainedDirs()
         self.replica: Replica | None = None
         self._root = root
-        self._writers: WriterWatch | None = None
+        self.writers = SharedFlags(lambda: self.files, lambda: self._active)
         self._remote: dict[int, bool | None] = {}
         """Whether each device is a remote file system; None for one that stores nothing, such as sysfs."""
         self._kept: dict[int, dict[Key, int]] = {}
@@ -87,13 +87,7 @@ class UndoLog:
             (settler := threading.Thread(target=self._settle, name="settling", daemon=True)).start()
             self._settler = settler
         directory = os.path.realpath(directory)
-        if self._writers is not None:
-            self._writers.forget()
-        else:
-            try:
-                self._writers = WriterWatch(self._shared, self._all_shared)
-            except (OSError, RuntimeError) as e:
-                log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
+        self.writers.begin_generation()
         if self._generation is None:
             self.retained = retained_dirs.RetainedDirs(directory, user)
         fresh = Generation(directory, number, self._generation)
@@ -122,7 +116,7 @@ class UndoLog:
         self._generation = self._active = None
         self._close_over()
         self.files, self.retained = {}, retained_dirs.RetainedDirs()
-        self._stop_watching()
+        self.writers.close()
         self._remove(self._numbers())
         if self.directory:
             retained_dirs.forget(self.directory)
@@ -137,12 +131,7 @@ class UndoLog:
             self._settler.join()
         if self.replica is not None:
             self.replica.close()
-        self._stop_watching()
-
-    def _stop_watching(self) -> None:
-        writers, self._writers = self._writers, None
-        if writers is not None:
-            writers.close()
+        self.writers.close()
 
     def _settle(self) -> None:
         while not self._end.wait(SETTLE_S):
@@ -257,7 +246,7 @@ class UndoLog:
                 file.noted = noting.append(found)
                 self.files[key] = file
                 if stat.S_ISREG(st.st_mode):
-                    self._watch(file, fd, shared=True)
+                    self.writers.watch(file, fd, shared=True)
                 return file
             except OSError as e:
                 self.failed(e)
@@ -307,39 +296,6 @@ class UndoLog:
         saved, attributes = bytearray(-(-size // BLOCK)), (seen.mode, seen.uid, seen.gid)
         is_ordered = key[0] == noting.ordered
         return File(slot, size, new, its, its[:16].cast("Q"), contents, seen.links, attributes, saved=saved, ordered=is_ordered)
-
-    # -- others that write, for a power failure ------------------------------------------------------------------------------------------
-
-    def _watch(self, file: File, fd: int, *, shared: bool) -> None:
-        if self._writers is not None and not file.contents.remote:
-            with contextlib.suppress(OSError):  # this file system has no such events
-                return self._writers.watch(fd, shared=shared)
-        file.seen[r.SHARED_AT] = 1
-
-    def writes(self, key: Key, file: File, fd: int, *, shared: bool) -> None:
-        """Update the watch for other writers before the guest writes.  ``shared``: another process may have the file open."""
-        was, file.shared = file.shared, shared
-        if self._writers is not None and not file.seen[r.SHARED_AT] and (shared or was or not file.new):
-            try:
-                self._writers.shared(key, fd, shared=shared)
-                was_open, file.seen[r.OPEN_AT] = file.seen[r.OPEN_AT], shared
-                if shared and not was_open and (noting := self._active) is not None:
-                    noting.sync_seen()  # that process's write may reach the disk before the record of it
-            except OSError:
-                self._shared(key)
-
-    def _all_shared(self) -> None:
-        for key in self.files.copy():
-            self._shared(key)
-
-    def _shared(self, key: Key) -> None:
-        """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`WriterWatch`."""
-        if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._active) is not None:
-            file.seen[r.SHARED_AT] = 1
-            try:
-                noting.sync_seen()
-            except OSError as e:
-                log.error("cannot record on disk that another process writes to a file of the guest: %s", e)
 
     # -- around a change -----------------------------------------------------------------------------------------------------------------
 
@@ -478,7 +434,7 @@ class UndoLog:
                 noting.append(r.New(slot, key))
                 self.files[key] = file
                 if stat.S_ISREG(st.st_mode):
-                    self._watch(file, fd, shared=False)
+                    self.writers.watch(file, fd, shared=False)
             except OSError as e:
                 self.failed(e)
 

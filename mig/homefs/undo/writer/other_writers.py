@@ -16,7 +16,9 @@ import select
 import threading
 from collections.abc import Callable
 
-from mig.homefs.undo.records import Key
+from mig.homefs.undo.records import OPEN_AT, SHARED_AT, Key
+from mig.homefs.undo.writer.generation import Generation
+from mig.homefs.undo.writer.touched import File
 from mig.kernel import libc, openers, procfs, syscalls
 
 log = logging.getLogger(__name__)
@@ -27,6 +29,65 @@ _BETWEEN_S = 0.1
 _MAPPING = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)  # map_files has no leading zeros
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
+
+
+class SharedFlags:
+    """The flags in an undo log's slots that tell of other writers.
+
+    ``files`` returns the files of the current generation, and ``active`` that generation, or None if it was abandoned.
+    """
+
+    def __init__(self, files: Callable[[], dict[Key, File]], active: Callable[[], Generation | None]) -> None:
+        self._files, self._active = files, active
+        self._watch: WriterWatch | None = None
+
+    def begin_generation(self) -> None:
+        """Start watching, or forget the files of the previous generation."""
+        if self._watch is not None:
+            self._watch.forget()
+            return
+        try:
+            self._watch = WriterWatch(self._set, self._set_all)
+        except (OSError, RuntimeError) as e:
+            log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
+
+    def close(self) -> None:
+        """Stop watching.  Idempotent."""
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            watch.close()
+
+    def watch(self, file: File, fd: int, *, shared: bool) -> None:
+        """Watch a file, or else flag it at once.  ``shared``: another process may already have it open."""
+        if self._watch is not None and not file.contents.remote:
+            with contextlib.suppress(OSError):  # this file system has no such events
+                return self._watch.watch(fd, shared=shared)
+        file.seen[SHARED_AT] = 1
+
+    def before_write(self, key: Key, file: File, fd: int, *, shared: bool) -> None:
+        """Update the watch before the guest writes.  ``shared``: another process may have the file open."""
+        was, file.shared = file.shared, shared
+        if self._watch is not None and not file.seen[SHARED_AT] and (shared or was or not file.new):
+            try:
+                self._watch.shared(key, fd, shared=shared)
+                was_open, file.seen[OPEN_AT] = file.seen[OPEN_AT], shared
+                if shared and not was_open and (generation := self._active()) is not None:
+                    generation.sync_seen()  # that process's write may reach the disk before the record of it
+            except OSError:
+                self._set(key)
+
+    def _set_all(self) -> None:
+        for key in self._files().copy():
+            self._set(key)
+
+    def _set(self, key: Key) -> None:
+        """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`WriterWatch`."""
+        if (file := self._files().get(key)) is not None and not file.seen[SHARED_AT] and (generation := self._active()) is not None:
+            file.seen[SHARED_AT] = 1
+            try:
+                generation.sync_seen()
+            except OSError as e:
+                log.error("cannot record on disk that another process writes to a file of the guest: %s", e)
 
 
 class WriterWatch:

@@ -70,7 +70,7 @@ class UndoLayer:
         data, exclusive = q.body[p.READ_IN.size : p.READ_IN.size + size], self._exclusive_generation(f.key)
         with file.contents.lock:
             if file.shared != (not exclusive):
-                log.writes(f.key, file, f.fd, shared=not exclusive)
+                log.writers.before_write(f.key, file, f.fd, shared=not exclusive)
             if f.flags & os.O_APPEND and not flags & p.WRITE_CACHE:
                 offset = file.contents.size
             elif offset < file.size:
