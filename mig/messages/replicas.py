@@ -30,6 +30,8 @@ class Have(Message, op="have", by="the guard"):
 
     size: int
     """Bytes of the tree's table, which follow; 0 if the guard has no tree."""
+    takes_first_keys: bool | None = None
+    """Whether the guard accepts a table with the inode numbers that a restart has preserved."""
 
 
 @record(frozen=True, kw_only=True)

@@ -13,9 +13,10 @@ from mig.kernel import libc
 
 
 def home_keys(tree: str) -> dict[Key, Key]:
-    """Map the key of each file that was laid out in ``tree`` to its key at home."""
+    """Map the key of each file that was laid out in ``tree`` to its key at home: in a checkpoint's tree, the one that the job knows."""
     store, device = Replica(os.path.dirname(tree)), os.stat(tree).st_dev
-    return {(device, inode): entry.key for entry, inode in zip(store.table.entries, store.laid().inodes, strict=True)}
+    keys = (store.table.first_keys.get(entry.key, entry.key) for entry in store.table.entries)
+    return {(device, inode): key for key, inode in zip(keys, store.laid().inodes, strict=True)}
 
 
 class Origins:

@@ -27,6 +27,7 @@ from mig.guard.files.tree_at_mark import Log, table_at_mark
 from mig.homefs import access_log
 from mig.homefs.undo.old_contents import Snapshot
 from mig.homefs.undo.records import Found
+from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import openers, ready, syscalls
 from mig.messages import replicas
@@ -88,6 +89,8 @@ def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: Iter
     used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
     look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(CheckpointDir(Path(kept))))
     table = _tree(past, mark, look, kept, old.contents.keys())
+    if have.takes_first_keys:
+        table.first_keys = progress.first_keys(f"{kept}/undo")
     before = _before(kept, old.mark, mark)
     try:
         return _Sending(conn, past, table, look, before).run(old)

@@ -20,6 +20,7 @@ import os
 import shutil
 import socket
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import msgpack
@@ -73,8 +74,8 @@ class Replica:
             (self.directory / "contents").mkdir(mode=0o700, parents=True)
             _check(self.directory)
         self._drop_others(-1)
-        had = self.table.pack() if self.table.entries else b""
-        wire.send(conn, **replicas.Have(size=len(had)).to_map())
+        had = replace(self.table, first_keys={}).pack() if self.table.entries else b""  # which any version can read
+        wire.send(conn, **replicas.Have(size=len(had), takes_first_keys=True).to_map())
         conn.sendall(had)
         try:
             coming = _TreeReceiver(self, conn)

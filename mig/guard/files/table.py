@@ -68,18 +68,22 @@ class Table:
     contents: dict[Key, Content] = field(default_factory=dict)
     parts: list[Key] = field(default_factory=list)
     """Files that the job has not used yet, which home sends only if the guard has no matching file of its own."""
+    first_keys: dict[Key, Key] = field(default_factory=dict)
+    """The keys by which the job knows the files that a restart at home has recreated."""
 
     def pack(self) -> bytes:
         """Serialize and compress the table, for the transfer or the disk."""
-        return zlib.compress(msgpack.packb((self.mark, self.entries, [(*k, *c) for k, c in self.contents.items()], self.parts)), 1)
+        fields = self.mark, self.entries, [(*k, *c) for k, c in self.contents.items()], self.parts
+        return zlib.compress(msgpack.packb((*fields, *self.first_keys.items())), 1)
 
     @classmethod
     def unpack(cls, packed: bytes | bytearray) -> Table:
         """Deserialize the result of :meth:`pack`.  Raises :class:`MigError` unless it is a valid tree."""
         try:
-            mark, entries, contents, parts = msgpack.unpackb(_whole(packed), use_list=False, strict_map_key=False)
+            mark, entries, contents, parts, *first = msgpack.unpackb(_whole(packed), use_list=False, strict_map_key=False)
             found = {(int(a), int(b)): Content(*c) for a, b, *c in contents}
             table = cls(int(mark), [Entry(*e) for e in entries], found, [(int(a), int(b)) for a, b in parts])
+            table.first_keys = {(int(a), int(b)): (int(c), int(d)) for (a, b), (c, d) in first}
             table._check()
         except (ValueError, TypeError, IndexError, zlib.error, msgpack.UnpackException) as e:
             raise MigError(f"the received file table is invalid: {e}") from e

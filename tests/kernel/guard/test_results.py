@@ -13,8 +13,10 @@ import pytest
 from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
+from mig.guard.files.origins import home_keys
 from mig.guard.files.store import Replica
 from mig.homefs.access_log import AccessLog
+from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import libc
@@ -181,3 +183,10 @@ def test_the_job_has_written_to_its_own_read_only_file(job: Job) -> None:
     job.take_over("result")
     job.write(job.there / "result", b"new")
     assert job.come_home() == [] and (job.here / "result").read_bytes() == b"new"
+
+
+def test_a_file_that_a_restart_has_recreated_keeps_its_number_on_the_guard(job: Job) -> None:
+    job.write(job.here / "db", b"old")
+    progress.record_recreated(str(job.kept / "undo"), {libc.identity(str(job.here / "db")): 7})
+    job.take_over("db")
+    assert home_keys(str(job.tree))[libc.identity(str(job.there / "db"))][1] == 7
