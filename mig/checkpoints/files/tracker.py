@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import stat
@@ -29,6 +30,8 @@ _LIBRARY = re.compile(rb"/(usr/)?lib(64)?/.*\.so(\.|$)")
 """The distribution's libraries.  If a new process has loaded one, its upgrade causes a warning, but does not prevent a restart."""
 _BYTECODE = re.compile(rb"(.*/)__pycache__/([^./]+)\.[^/]*")
 """Paths of Python bytecode, which any run of Python may replace.  The source file is tracked instead."""
+_MOST_MOVED_IN = 10_000
+"""Names to track in a directory that is moved into /tmp.  It is more than a manifest takes, which therefore records the excess."""
 _DELETED = b" (deleted)"
 _Note = Callable[[Operations, Request, int, bytes], None]
 """A callback that runs after a request has succeeded, with its node and its reply."""
@@ -224,6 +227,11 @@ class Tracker:
             for source, target in moves:
                 if path.startswith(source):
                     self.add(target + path.removeprefix(source))
+        for source, target in moves:
+            if not (self.root or is_volatile(source) or os.path.islink(target[:-1])):
+                below = (os.path.join(above, name) for above, directories, files in os.walk(target) for name in directories + files)
+                for path in itertools.islice(below, _MOST_MOVED_IN):
+                    self.add(path)
 
 
 def _leads_to(path: bytes, fd: int) -> bool:

@@ -23,9 +23,13 @@ class RequestingGuest:
         self.mount, self._chance = Mount("test", server), chance
         self._open: list[tuple[int, int]] = []  # node, handle
         self.did: list[str] = []
-        self._top = 1
-        for name in filter(None, os.fsencode(top).split(b"/")):
-            self._top = p.U64.unpack_from(self.do(p.LOOKUP, self._top, name + b"\0"))[0]
+        self._top = self._resolve(top)
+
+    def _resolve(self, path: str) -> int:
+        node = 1
+        for name in filter(None, os.fsencode(path).split(b"/")):
+            node = p.U64.unpack_from(self.do(p.LOOKUP, node, name + b"\0"))[0]
+        return node
 
     def close(self) -> None:
         self.mount.close()

@@ -69,8 +69,7 @@ class ConflictCheck:
                 except OSError as e:
                     found[place.path()] = f"it is not where the guest knew it: {e.strerror}"
         history.staying |= {place for place in self._may_stay if place.path() in in_use}
-        lines = [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (self._booted and volatile_dirs.is_lost(path))]
-        return lines + (volatile_dirs.moved_in(history) if self._booted else [])
+        return [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (self._booted and volatile_dirs.is_lost(path))]
 
     def _of_name(self, place: Directory, name: bytes, key: Key) -> str:
         if (now := self._tree.key(place, name)) != key:

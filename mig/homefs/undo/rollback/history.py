@@ -4,6 +4,7 @@ files.  No I/O.
 
 from __future__ import annotations
 
+import contextlib
 import stat
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -83,8 +84,6 @@ class History:
         """What the guest has done to the contents of each file, oldest first."""
         self.kept: dict[Key, tuple[int, int, bytes]] = {}
         """Generation and number under which each deleted file is kept, and its path."""
-        self.renamed: list[tuple[Key, bytes]] = []
-        """Each file that the guest has renamed and not created, with the path that it had then."""
         self.conflicts: dict[bytes, str] = {}
         """The changes that others made between two changes of the guest, as a message for each path."""
         self.directories: set[Directory] = set()
@@ -172,8 +171,11 @@ class History:
         try:
             directory, name = (change.new_directory, change.new_name) if isinstance(change, r.Rename) else (change.directory, change.name)
             now = look(self._directories[directory], name)
-        except OSError:
-            return True  # a boot has removed the directory, or others have moved it, which is found out later
+        except OSError:  # a boot has removed the name, or others have moved the directory, which is found out later
+            if isinstance(change, r.Rename):
+                with contextlib.suppress(OSError):
+                    return look(self._directories[change.directory], change.name) != change.key
+            return not isinstance(change, r.Make)
         match change:
             case r.Make():
                 return now != NOTHING
@@ -305,8 +307,6 @@ class History:
         self._at(step, rename.directory, rename.name, rename.key)
         step.into = into = self._directories[rename.new_directory]
         self._must_be(into, rename.new_name, rename.replaced or NOTHING)
-        sources = [(rename.key, step.place, rename.name), (rename.replaced or NOTHING, into, rename.new_name)][: 1 + rename.exchange]
-        self.renamed += [(key, path_of(place, name)) for key, place, name in sources if key not in self._new and key != NOTHING]
         moved = step.place.take(rename.name) if rename.is_directory else None
         replaced_one = into.take(rename.new_name) if rename.replaced_directory else None
         within = moved and into.is_in(moved)

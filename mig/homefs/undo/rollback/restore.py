@@ -75,7 +75,10 @@ def undo(
         held.callback((tree := Tree(root)).close)
         data = functools.cache(functools.partial(_data, directory, held))
         if begun is None:
-            history, why = read_history(directory, numbers, user, tree.key)
+            look: Look = functools.partial(volatile_dirs.look_after_boot, tree.key) if booted else tree.key
+            history, why = read_history(directory, numbers, user, look)
+            if booted and not why:
+                why = _moved_in(directory, numbers, user, look)
             if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user):
                 return Result(found)
             if found := _split(directory, numbers, history, user, booted=booted):
@@ -121,6 +124,12 @@ def _check(directory: str, check: ConflictCheck, user: User) -> list[str]:
     if not found:
         progress.note_checked(directory, check.checked)
     return found
+
+
+def _moved_in(directory: str, numbers: list[int], user: User, look: Look) -> list[str]:
+    history, _ = read_history(directory, numbers, user, look)
+    with acting_as(user):
+        return volatile_dirs.moved_in(history, look)
 
 
 def _lost_s(directory: str, mark: int, history: History) -> float:

@@ -35,6 +35,7 @@ class Rollback:
         self._data, self._checked, self._lost_s = data, checked, lost_s
         self._names: dict[Key, set[Name]] | None = None
         self._booted = False
+        self._volatile = volatile_dirs.directories(history)
 
     def run(self, *, booted: bool) -> None:
         """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`ConcurrentWrite`."""
@@ -70,7 +71,7 @@ class Rollback:
         """Make a directory that a boot has removed, so that steps in it can be undone as usual."""
         if place is None or place.parent is None or not place.is_in(self._history.root):
             return
-        if volatile_dirs.is_volatile(place.path()) and not os.path.lexists(place.path()):
+        if (place in self._volatile or volatile_dirs.is_volatile(place.path())) and not os.path.lexists(place.path()):
             self._recreate(place.parent)
             self._tree.make_directory(place.parent, place.name)
             if place.key is not None:

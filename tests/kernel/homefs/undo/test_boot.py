@@ -12,7 +12,7 @@ import pytest
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import progress, renumbering, volatile_dirs
-from mig.homefs.undo.rollback.history import History
+from mig.homefs.undo.rollback.history import NOTHING, History
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.rollback.rights import ROOT
 from mig.homefs.undo.writer.generation import Generation
@@ -32,7 +32,7 @@ def test_a_file_that_was_moved_into_tmp_is_missed_although_it_has_another_name()
     found = [r.Found(n, (1, n), stat.S_IFDIR, 0, 0, 0, 0, 0, 0, 2, path, {}) for n, path in enumerate(paths, 1)]
     changes = r.Rename(1, b"input", 2, b"input", key, False, None, False, 0, False), r.Link(1, b"other", key)
     history.add(0, [*found, *changes], lambda _: r.Seen(0, 0, 0), None)
-    assert [line.partition(":")[0] for line in volatile_dirs.moved_in(history)] == ["/var/tmp/input"]
+    assert [line.partition(":")[0] for line in volatile_dirs.moved_in(history, lambda *_: NOTHING)] == ["/var/tmp/input"]
 
 
 def test_the_copy_of_a_deleted_file_keeps_its_holes(tmp_path: Path) -> None:
