@@ -150,9 +150,8 @@ class JobFiles:
             entries = [Entry.from_map(m) for m in state.files or ()]
             self._reverted, self._left = outdated.after_boot(kept, number, state.taken, entries)
             self._left |= other_jobs.left_to_others(kept, number, entries)
-            split = {} if force else scratch.split_links(entries, accesses.since(kept.directory / ACCESSES, number).changed)
-            wanted = [e for e in entries if e.path not in self._left and e.path not in split]
-            lost = [*split.values(), *scratch.restore(wanted, Copies(kept.directory / COPIES), user)]
+            lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
+            lost += scratch.split_links(entries, accesses.since(kept.directory / ACCESSES, number).changed, user)
             progress.record_recreated(str(kept.undo), scratch.inode_numbers(entries, user))
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large

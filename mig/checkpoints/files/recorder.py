@@ -23,7 +23,7 @@ from mig.homefs.server import HomeServer
 from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
-from mig.kernel import openers
+from mig.kernel import handles, openers
 from mig.messages.file_server import TrackFiles
 from mig.os_errors import shortage
 
@@ -138,6 +138,7 @@ class Recorder:
             volatile = e.path in scratch
             if volatile:
                 e.use, e.gid, e.xattrs = e.use | scratch[e.path].use, scratch[e.path].gid, scratch[e.path].xattrs
+                e.links, e.handle = scratch[e.path].links, scratch[e.path].handle
             copy = e.size <= room[volatile] and (volatile or (e.use == READ and e.size <= LARGEST_INPUT))
             room[volatile] -= e.size * copy
             before, fd = known.get(e.version), held[e.path][1] if e.path in held else None
@@ -201,6 +202,10 @@ class Recorder:
                     e = out[path] = Entry.of(path, st := os.stat(fd), use)
                     e.target = os.readlink(b"", dir_fd=fd) if stat.S_ISLNK(st.st_mode) else b""
                     e.gid, e.xattrs = st.st_gid, b"" if e.target else packed_xattrs(fd)
+                    e.links -= self._server.undo_log.hidden[e.dev, e.ino]
+                    if stat.S_ISREG(e.mode) and e.links > 1:
+                        with contextlib.suppress(OSError):  # this file system has none; a restart reports it if it needs one
+                            e.handle = handles.of(fd)
                 xattr_bytes += len(e.xattrs)
                 path = os.path.dirname(path)
             return True

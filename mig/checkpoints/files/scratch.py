@@ -15,8 +15,10 @@ import msgpack
 from mig.checkpoints.files import own_files
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, LISTING, USED, WRITTEN, Entry, chunks
+from mig.homefs.undo.files import by_handle
 from mig.homefs.undo.rollback.rights import User, acting_as, located, owns, permitted
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
+from mig.kernel import openers
 from mig.kernel.fullio import write_all
 from mig.os_errors import shortage
 
@@ -66,18 +68,26 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     return problems
 
 
-def split_links(manifest: Sequence[Entry], changed: Container[tuple[int, int]]) -> dict[bytes, str]:
-    """Return a message for each removed file that the job writes to or has ``changed``, and that has a name outside its temporary files.
+def split_links(manifest: Sequence[Entry], changed: Container[tuple[int, int]], user: User) -> list[str]:
+    """Return a message for each file that :func:`restore` has not linked to its names outside the job's temporary files.
 
-    The undo has not found that name, and a restored copy would not be linked to it.
+    ``changed`` are the files that the job has written to since the checkpoint.
     """
     files = [e for e in manifest if stat.S_ISREG(e.mode) and is_volatile(e.path)]
     names = Counter((e.dev, e.ino) for e in files)
-    return {
-        e.path: f"{e.name}: the boot has removed it, and the job's writes to it also reach a hard link elsewhere"
-        for e in files
-        if e.links > names[e.dev, e.ino] and (e.use & (WRITTEN | APPENDED) or (e.dev, e.ino) in changed) and not os.path.lexists(e.path)
-    }
+
+    def is_split(e: Entry) -> bool:
+        is_written = bool(e.use & (WRITTEN | APPENDED)) or (e.dev, e.ino) in changed
+        with by_handle(e.handle, e.path) as original, acting_as(user):
+            if (st := own_files.lstat(e.path)) is None:
+                return is_written
+            if st.st_nlink > names[e.dev, e.ino] or (original >= 0 and os.path.samestat(st, os.stat(original))):
+                return False
+            with located(e.path) as fd:
+                return is_written or openers.OWN.get(openers.filesystem(fd)) != "tmpfs"  # where no other name has survived
+
+    why = "the boot has removed it, and its hard link elsewhere has changed or cannot be found"
+    return [f"{e.name}: {why}" for e in files if e.links > names[e.dev, e.ino] and is_split(e)]
 
 
 def inode_numbers(manifest: Sequence[Entry], user: User) -> dict[tuple[int, int], int]:
@@ -91,6 +101,7 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
     with contextlib.ExitStack() as stack:
         copy = None if os.path.lexists(e.path) or not stat.S_ISREG(e.mode) else copies.checked(e)
         source = stack.enter_context(open(copy, "rb")).fileno() if copy else None
+        original = stack.enter_context(by_handle(e.handle, e.path)) if e.handle else -1
         stack.enter_context(acting_as(user))
         directory = stack.enter_context(located(os.path.dirname(e.path)))
         if own_files.lstat(e.path) is None:
@@ -98,7 +109,7 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
                 if not stat.S_ISDIR(e.mode) and (first := made.get((e.dev, e.ino))):
                     with located(first.path) as fd:
                         _link(fd, directory, os.path.basename(e.path))
-                elif not _make(e, source, directory):
+                elif not _relink(e, original, directory) and not _make(e, source, directory):
                     return "the boot has removed it, and the checkpoint has no copy: the job had too much there, or the disk was full"
                 made.setdefault((e.dev, e.ino), e)
                 return ""
@@ -110,6 +121,25 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
         # what the job has open is compared later, and a file that the boot has left is as the undo has left it
         replaced = e.use == USED and st.st_ino != e.ino
         return "another file has this name since the boot" if (replaced or stat.S_ISDIR(e.mode)) and not e.matches(fd) else ""
+
+
+def _relink(e: Entry, original: int, directory: int) -> bool:
+    """Restore ``e`` as a link to the ``original`` file, which another name has preserved.  Returns False if that is -1 or has changed."""
+    if original < 0 or not e.resembles(st := os.stat(original)):
+        return False
+    if (st.st_ino, st.st_mode, st.st_uid, st.st_gid) != (e.ino, e.mode, e.uid, e.gid) or not e.matches(original):
+        return False
+    if _xattrs(packed_xattrs(original)) != _xattrs(e.xattrs):
+        return False
+    try:
+        _link(original, directory, os.path.basename(e.path))
+    except PermissionError:  # fs.protected_hardlinks
+        return False
+    return True
+
+
+def _xattrs(packed: bytes) -> dict[bytes, bytes]:
+    return dict(msgpack.unpackb(packed)) if packed else {}
 
 
 def _link(fd: int, directory: int, name: bytes) -> None:
@@ -145,7 +175,7 @@ def _is_placeholder(st: os.stat_result, user: User) -> bool:
 def _set_group_and_xattrs(e: Entry, file: bytes | int) -> None:
     with contextlib.suppress(PermissionError):  # the user is not in that group
         os.chown(file, -1, e.gid)
-    for name, value in sorted(msgpack.unpackb(e.xattrs).items(), reverse=True) if e.xattrs else ():  # an ACL may end the write access
+    for name, value in sorted(_xattrs(e.xattrs).items(), reverse=True):  # an ACL may end the write access
         try:
             os.setxattr(file, name, value)
         except OSError as error:

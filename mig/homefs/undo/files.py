@@ -89,15 +89,23 @@ def open_kept(kept: str, key: r.Key, near: bytes) -> int:
     ``near`` is an absolute path on the file's mount, which need not exist.
     """
     with syscalls.as_root():
-        with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as held:  # there is no handle, or it is stale or torn
-            handle = bytes.fromhex(os.readlink(f"{kept}.handle"))
-            while near != os.path.dirname(near) and not os.path.isdir(near):
-                near = os.path.dirname(near)
-            held.callback(os.close, mount := os.open(near, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-            held.callback(os.close, fd := handles.opened(handle, mount))
-            if (st := os.stat(fd)).st_nlink and (st.st_dev, st.st_ino) == key:
+        with contextlib.suppress(OSError, ValueError), by_handle(bytes.fromhex(os.readlink(f"{kept}.handle")), near) as fd:  # none, or torn
+            if fd >= 0 and ((st := os.stat(fd)).st_dev, st.st_ino) == key:
                 return os.dup(fd)
         return os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+
+
+@contextlib.contextmanager
+def by_handle(handle: bytes, near: bytes) -> Iterator[int]:
+    """Provide an O_PATH descriptor of a file that still has a name, or else -1.  ``near`` is as in :func:`open_kept`.  Needs root."""
+    with contextlib.ExitStack() as held:
+        while near != os.path.dirname(near) and not os.path.isdir(near):
+            near = os.path.dirname(near)
+        fd = -1
+        with contextlib.suppress(OSError):  # the handle is stale
+            held.callback(os.close, mount := os.open(near, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            held.callback(os.close, fd := handles.opened(handle, mount))
+        yield fd if fd >= 0 and os.stat(fd).st_nlink else -1
 
 
 def link(fd: int, path: str) -> bool:

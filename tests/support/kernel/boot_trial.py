@@ -90,7 +90,7 @@ def trial(seed: int, *, mixed: bool = False) -> list[str]:
         except OSError as e:
             return [repr(e)]
         entries = [Entry.from_map(m) for m in manifest]
-        if refusals := refusals or scratch.restore(entries, Copies(Path(kept, COPIES)), ROOT):
+        if refusals := refusals or scratch.restore(entries, Copies(Path(kept, COPIES)), ROOT) + scratch.split_links(entries, (), ROOT):
             return [f"refused: {why}" for why in refusals]
         now = restorable(tops)
         return [f"{p!r} was {str(was.get(p))[:90]}, is {str(now.get(p))[:90]}" for p in was | now if was.get(p) != now.get(p)]
