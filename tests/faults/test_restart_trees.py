@@ -85,3 +85,20 @@ def test_random_file_operations_give_the_undisturbed_result(own_lab: Callable[..
     job.go("b", "c")
     assert job.result() == expected
     assert "check its results" not in lab.events(HOME, kind="recover")[0]["reason"]
+
+
+@pytest.mark.long
+def test_it_is_told_if_it_misses_a_file_that_another_created_after_the_checkpoint(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    text = "mkdir /tmp/queue; step a; : > /tmp/queue/own; step b; cat /tmp/queue/late > result; : > done"
+    job = Script(lab, "late", text, "-h")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh("echo late > /tmp/queue/late")
+    restart_home(lab)
+    job.go("b")
+    assert job.result() == ""
+    (error,) = lab.events(HOME, kind="error")
+    assert "it looked for /tmp/queue/late" in error["error"]

@@ -137,6 +137,7 @@ class JobFiles:
         paths = [e.path for e in entries if e.use & USED]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
         gone += await asyncio.to_thread(lambda: [path for path in self._left if not os.path.lexists(path)])
+        gone += [path.rstrip(b"/") for path in self._scanner.vanished]
         self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
 
@@ -152,6 +153,7 @@ class JobFiles:
             self._left |= other_jobs.left_to_others(kept, number, entries)
             lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
             lost += scratch.split_links(entries, accesses.since(kept.directory / ACCESSES, number).changed, user)
+            self._scanner.vanished = outdated.vanished(kept, number, state.taken)
             progress.record_recreated(str(kept.undo), scratch.inode_numbers(entries, user))
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large

@@ -7,8 +7,9 @@ Beside a job's checkpoints::
     accesses/7      what the job has opened since checkpoint 7 (:mod:`mig.checkpoints.files.accesses`)
     copies/DIGEST   contents of files that its checkpoints list
     outdated        which of them others have changed since (:mod:`mig.checkpoints.files.outdated`)
+    appeared        the names that have been added beside them since
 
 The list itself, the *manifest*, is part of each checkpoint's state.
 """
 
-ACCESSES, COPIES, OUTDATED = "accesses", "copies", "outdated"
+ACCESSES, APPEARED, COPIES, OUTDATED = "accesses", "appeared", "copies", "outdated"

@@ -1,8 +1,9 @@
 """The log of the files that a job reads after a checkpoint.  A restarted job reads them again, and must find the same contents.
 
 Each checkpoint has one file of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
-written to, ``["named", path]`` for a name that it has created, ``["hashed", version, digest]`` for a large file, and
-``["loaded", path, size, mtime]`` for a system library.  The job's own changes are undone, so they are not inputs.
+written to, ``["named", path]`` for a name that it has created, ``["moved", path]`` for a temporary one that it has renamed,
+``["hashed", version, digest]`` for a large file, and ``["loaded", path, size, mtime]`` for a system library.  The job's own changes are
+undone, so they are not inputs.
 """
 
 from __future__ import annotations
@@ -115,6 +116,10 @@ class Since(NamedTuple):
     """The digests of large files' whole contents, by :attr:`Entry.version`."""
     loaded: dict[bytes, tuple[int, int]]
     """The size and mtime of the system libraries that it has opened, by path."""
+    named: set[bytes]
+    """The names that it has created or renamed.  New regular files count only in temporary directories."""
+    moved: set[bytes]
+    """The temporary names that it has renamed, and had not created."""
 
     def completed(self, e: Entry) -> Entry:
         """Return ``e``, with the digest of its whole contents if that has been computed since."""
@@ -128,7 +133,7 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
     read: dict[bytes, Entry] = {}
     digests: dict[tuple[int, ...], bytes] = {}
     loaded: dict[bytes, tuple[int, int]] = {}
-    changed, named = set[tuple[int, int]](), set[bytes]()
+    changed, named, moved = set[tuple[int, int]](), set[bytes](), set[bytes]()
     for data in [*((directory / str(n)).read_bytes() for n in _numbers(directory) if n >= number), unwritten]:
         for record in _records(data):
             match record:
@@ -138,11 +143,13 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
                     digests[tuple(version)] = digest
                 case ["loaded", bytes(path), int(size), int(mtime)]:
                     loaded.setdefault(path, (size, mtime))
+                case ["moved", bytes(path)] if not is_below(path, named):
+                    moved.add(path)
                 case ["named", bytes(path)]:
                     named.add(path)
                 case ["read", dict(fields)] if not is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
                     read.setdefault(e.path, e)
-    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded)
+    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded, named, moved)
 
 
 def forget_reads(directory: Path, large: Container[tuple[int, int]]) -> None:

@@ -14,7 +14,7 @@ from mig.checkpoints.files.entry import LISTING, Entry
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE
 from mig.kernel import pidfd
 
-_MOST_NAMES = 10_000
+MOST_NAMES = 10_000
 _SYSTEM = (b".X", b".ICE-unix", b".font-unix", b"systemd-private-")
 
 
@@ -24,18 +24,24 @@ def listings(directories: Iterable[bytes], covered: Container[bytes], uid: int) 
     Its ``target`` has ``INODE/NAME`` for each, separated by NUL; an empty name stands for the whole directory. Its ``digest`` is the boot's
     ID.
     """
-    room = _MOST_NAMES
+    room = MOST_NAMES
     for directory in sorted({*(d.rstrip(b"/") for d in VOLATILE), b"/run/user/%d" % uid, *directories}):
         names = []
-        for path, f in own_files.scandir(directory):
-            if path not in covered and not f.name.startswith(_SYSTEM) and (f.is_symlink() or f.is_file() or f.is_dir()):
-                names.append(b"%d/%s" % (f.inode(), f.name))
-                if len(names) > room:
-                    names = [b"0/"]
-                    break
+        for _, f in uncovered(directory, covered):
+            names.append(b"%d/%s" % (f.inode(), f.name))
+            if len(names) > room:
+                names = [b"0/"]
+                break
         room -= len(names)
         if names:
             yield _listing(directory, names, pidfd.boot_id().encode())
+
+
+def uncovered(directory: bytes, covered: Container[bytes]) -> Iterator[tuple[bytes, os.DirEntry[bytes]]]:
+    """Yield the path and entry of each name in ``directory`` that a job might miss, and that is not ``covered``."""
+    for path, f in own_files.scandir(directory):
+        if path not in covered and not f.name.startswith(_SYSTEM) and (f.is_symlink() or f.is_file() or f.is_dir()):
+            yield path, f
 
 
 def _listing(directory: bytes, names: list[bytes], boot: bytes) -> Entry:

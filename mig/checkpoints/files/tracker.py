@@ -142,7 +142,8 @@ class Tracker:
 
     def _created(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
         self._wrote(o, q, q.node, reply)
-        self.add(self._child(o, node, p.name_at(q.body, p.CREATE_IN.size)))
+        if is_volatile(path := self._child(o, node, p.name_at(q.body, p.CREATE_IN.size))):
+            self._give_name(path)
 
     def _opened_directory(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
         self.add(self.path(o.nodes.get(node).fd)[0])
@@ -220,6 +221,8 @@ class Tracker:
         old_name = p.name_at(q.body, offset)
         old = self._child(o, node, old_name)
         new = self._child(o, p.U64.unpack_from(q.body)[0], p.name_at(q.body, offset + len(old_name) + 1))
+        if self.log.on and is_volatile(old):
+            self.log.add("moved", old)
         self._give_name(old)  # of an exchange
         self._give_name(new)
         moves = [(a + b"/", b + b"/") for a, b in ((old, new), (new, old)) if is_volatile(b) and os.path.isdir(self.root + b)]
