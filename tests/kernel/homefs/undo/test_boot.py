@@ -26,6 +26,16 @@ def test_random_changes(seed: int) -> None:
     assert trial(seed) == []
 
 
+@pytest.mark.parametrize("seed", [27, 50, 57])
+def test_random_renames_and_links_into_and_out_of_tmp(seed: int) -> None:
+    """The seeds have a directory that was moved in, a hard link outside, and a directory that was outside for a while."""
+    assert trial(seed, mixed=True) == []
+
+
+def test_a_file_is_not_split_from_a_hard_link_that_the_undo_has_missed() -> None:
+    assert all(line.startswith("refused: /tmp/") and "hard link" in line for line in trial(80, mixed=True))
+
+
 def test_a_file_that_was_moved_into_tmp_is_missed_although_it_has_another_name() -> None:
     history, key = History(b"/log"), (1, 9)
     paths = (b"/var/tmp", b"/tmp/mig-removed")
