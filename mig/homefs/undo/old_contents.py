@@ -101,6 +101,8 @@ class _Generation:
         return read > 0
 
     def _keep(self, old: r.Old, end: int) -> None:
+        if not old.size:
+            return
         place = (-1, -1) if old.position == r.HOLE else (self._data, old.position)
         if old.position == r.INLINE:
             place = self._log, end - len(old.text)  # the last field of the record

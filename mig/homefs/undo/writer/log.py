@@ -446,6 +446,9 @@ class UndoLog:
             return 0
         try:
             with self._lock:
+                if known is not None and known.contents.size > known.size and self._active is not None:
+                    # A copy has the appended data, so the file must count as written even if the guest truncates it to its old size.
+                    self._active.append(r.Old(known.slot, known.size, 0, r.INLINE, 0))
                 return self._keep(key, lambda path: files.keep(fd, path))[1]
         except PermissionError:
             self.abandon("it has deleted a file that it may not read, on another disk")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,10 @@ from mig.homefs.undo.rollback.rights import ROOT
 from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import libc
 from tests.support.kernel.boot_trial import trial
+from tests.support.kernel.homefs_host import Home, Host, home, host
 from tests.support.kernel.squashed import private_mounts
+
+__all__ = ["home", "host"]
 
 
 @pytest.mark.parametrize("seed", [5, 9, 10, 13, 23, 193])
@@ -72,3 +76,16 @@ def test_a_damaged_list_of_devices_is_named(tmp_path: Path, data: bytes) -> None
     Generation(str(tmp_path), 0).close()
     (tmp_path / progress.DEVICES).write_bytes(data)
     assert f"{tmp_path}/devices is damaged" in undo(str(tmp_path), 0).conflicts[0]
+
+
+def test_the_copy_of_a_deleted_file_loses_what_was_appended_for_a_while(home: Home, host: Host) -> None:
+    (file := Path(home.here, "spool")).write_text("old")
+    with tempfile.TemporaryDirectory(prefix="mig-undo-", dir="/dev/shm") as directory:
+        assert home.ask("mark", number=1, directory=directory) == {"op": "marked"}
+        host.run("""
+            f = os.open("spool", os.O_WRONLY | os.O_APPEND); os.write(f, b"new")
+            os.link("spool", "other"); os.unlink("spool"); os.ftruncate(f, 3)
+        """)
+        Path(home.here, "other").unlink()  # as the boot does
+        assert undo(directory, 1, booted=True).conflicts == [] and file.read_text() == "old"
+        assert home.ask("forget marks", before=-1) == {"op": "marks forgotten"}
