@@ -16,6 +16,7 @@ from mig.homefs.coherence.file_state import FileState
 from mig.homefs.guest import Key
 from mig.homefs.locks.handover import Warn
 from mig.homefs.node import version
+from mig.kernel import procfs
 
 _ANSWER_S = 1.0
 """Seconds for which a request waits for the keeper, whose answer may itself wait for a write that is queued behind that request."""
@@ -40,7 +41,7 @@ class RunningPrograms:
         st = os.fstat(fd)
         use.program = version(st) if st.st_mode & 0o111 else None
         if use.program is not None:
-            use.program_names = st.st_nlink, os.readlink(f"/proc/self/fd/{fd}")
+            use.program_names = st.st_nlink, procfs.readlink(f"/proc/self/fd/{fd}")
 
     def check(self, use: FileState, fd: int) -> None:
         """Report if the file has changed while the guest executes it. After a change, this waits for the keeper's answer."""
@@ -51,7 +52,7 @@ class RunningPrograms:
         if not differs and (st.st_ctime_ns == ctime or not st.st_nlink):  # replacing the file changes its ctime too
             return
         is_certain = differs or bool(use.who)  # without a known writer, a restored mtime looks like chmod
-        path, is_answered = os.readlink(f"/proc/self/fd/{fd}"), threading.Event()
+        path, is_answered = procfs.readlink(f"/proc/self/fd/{fd}"), threading.Event()
         names, use.program_names = use.program_names, (st.st_nlink, path)
         if not is_certain and names != use.program_names:  # link, unlink and rename explain the new ctime
             use.program = version(st)
