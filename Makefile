@@ -16,7 +16,7 @@ env: ## packages, virtual environment, compiled helpers, a CRIU that suits this 
 demo: env ## watch real programs move from a busy node to idle ones, and finish as if they had stayed (2 minutes)
 	@$(PYTHON) -m omdev.demo
 
-test: env ## the tests; PART=unit|kernel|cluster|faults, or ARGS= for pytest; PART=thorough: more of them; PART=machines: on virtual machines
+test: ## the tests; PART=unit|kernel|cluster|faults, or ARGS= for pytest; PART=thorough: more of them; PART=machines: on virtual machines
 	@sh tools/omdev/setup/bootstrap.sh test $(filter machines thorough,$(PART))
 	@$(if $(filter-out thorough,$(PART))$(ARGS),$(PYTHON) -m pytest $(if $(filter thorough,$(PART)),-m thorough,$(if $(PART),tests/$(PART))) $(ARGS),tests/all.sh $(PYTHON) $(PART))
 

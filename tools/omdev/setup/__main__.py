@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from omtools.setup import cockpit, criu, debian, helpers, starter
 from omtools.setup.base import reported
 
 from omdev.setup import condor, emulator, packages, python_env, unpacked
-from omdev.setup.clone import PLACE
+from omdev.setup.clone import PLACE, compile_sources
 
 
 def bring(more: list[str]) -> None:
@@ -16,10 +17,14 @@ def bring(more: list[str]) -> None:
     debian.install(packages.of(["clone", "demo", *more]))
     debian.load_fuse()
     python_env.create()
-    helpers.build(PLACE.libexec)
+    with ThreadPoolExecutor(1) as background:  # pip takes as long as these steps together
+        installed = background.submit(python_env.install)
+        compile_sources()
+        helpers.build(PLACE.libexec)
+        unpacked.fetch(more)
+        installed.result()
     starter.put(PLACE.python.parent, PLACE.libexec)
     criu.install(PLACE)
-    unpacked.fetch(more)
     if "thorough" in more:
         cockpit.fetch(PLACE.libexec)
     if "soak" in more:

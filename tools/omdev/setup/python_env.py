@@ -9,30 +9,39 @@ import sys
 from omtools.setup.base import SetupError, need_root, put_stamp, run, say, stamped
 
 from omdev import share_files
-from omdev.setup.clone import ROOT, STAMPS, VENV, compile_sources
+from omdev.setup.clone import PLACE, ROOT, STAMPS, VENV
 
 _HINT = "is the network there, and does this machine's pip configuration (`pip config list`) name an index that answers?"
 
 
 def create() -> None:
-    """Make the environment, or bring it up to date after pyproject.toml changed or the clone was moved."""
-    share_files.write(ROOT / "docs" / "man", VENV / "share", "openmosix-userspace")  # an editable install has none
-    compile_sources()
-    python = VENV / "bin" / "python"
-    key = f"{hashlib.sha256((ROOT / 'pyproject.toml').read_bytes()).hexdigest()} {ROOT}"
-    if stamped(STAMPS / "python", key) and python.exists():
-        _lead_here()
+    """Make an empty environment, unless there is one that works. This deletes everything in its directory."""
+    if _is_current():
         return
     need_root("to set up the virtual environment")
     if not _works():
         say(f"creating {VENV}")
         run([sys.executable, "-m", "venv", "--clear", VENV], hint="on Debian and Ubuntu: apt-get install python3-venv")
-    say("installing the project and its Python packages")
-    run([python, "-m", "pip", "install", "-q", "--disable-pip-version-check", "-e", f"{ROOT}[test]"], hint=_HINT)
+
+
+def install() -> None:
+    """Install the project, and again after pyproject.toml has changed or the clone was moved."""
+    share_files.write(ROOT / "docs" / "man", VENV / "share", "openmosix-userspace")  # an editable install has none
+    if not _is_current():
+        say("installing the project and its Python packages")
+        run([PLACE.python, "-m", "pip", "install", "-q", "--disable-pip-version-check", "-e", f"{ROOT}[test]"], hint=_HINT)
+        if not _works():
+            raise SetupError(f"{PLACE.python} does not run", f"remove {VENV} and run it again")
+        put_stamp(STAMPS / "python", _key())
     _lead_here()
-    if not _works():
-        raise SetupError(f"{python} does not run", f"remove {VENV} and run it again")
-    put_stamp(STAMPS / "python", key)
+
+
+def _key() -> str:
+    return f"{hashlib.sha256((ROOT / 'pyproject.toml').read_bytes()).hexdigest()} {ROOT}"
+
+
+def _is_current() -> bool:
+    return stamped(STAMPS / "python", _key()) and PLACE.python.exists()
 
 
 def _lead_here() -> None:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +33,7 @@ class Installation:
 
 def say(text: str) -> None:
     """Print one line of progress on stderr."""
-    print(f"setup: {text}", file=sys.stderr, flush=True)
+    print(f"setup: {text}\n", end="", file=sys.stderr, flush=True)  # one write, because steps run in parallel
 
 
 def reported(step: Callable[[], None]) -> int:
@@ -92,7 +93,7 @@ def _wait(process: subprocess.Popen[bytes], name: str, out: int, timeout: float)
     """Wait for ``process``, showing its latest output line (at first ``name``) on a terminal. Return its status; raises
     ``TimeoutExpired``.
     """
-    if not sys.stderr.isatty():
+    if not sys.stderr.isatty() or threading.current_thread() is not threading.main_thread():
         return process.wait(timeout)
     seconds = 0.0
     try:
