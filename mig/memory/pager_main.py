@@ -64,7 +64,8 @@ class Process:
         self.cell = Path(self.start.cell)
         self.holders: dict[int, int] = {}  # pid by pidfd
         self.pairs: queue.SimpleQueue[tuple[Connection, Connection] | str] = queue.SimpleQueue()
-        self.gone = False  # the source, and we do not need it
+        self.gone = False  # the source
+        self.has_layout = bool(self.start.adopt)  # until then the move cannot be committed, so the source needs no release
         self.placed = self.released = False
         self.bell, self.ring = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
@@ -183,6 +184,7 @@ class Process:
         match m:
             case messages.Layout():
                 pager.guest.layout(_layout(m.processes))
+                self.has_layout = True
             case messages.Push():
                 pager.start_push()
             case messages.KnownWhole():
@@ -207,7 +209,7 @@ class Process:
 
     def _again(self, pager: Pager) -> Connection | None:
         """Release the source over a new connection, if the old one was lost after all memory had arrived."""
-        if pager.released:
+        if pager.released or not self.has_layout:
             return None
         pair: tuple[Connection, Connection] | str = ""
         with contextlib.suppress(queue.Empty):
@@ -247,6 +249,7 @@ class Process:
                     self.gone = True
                 case str(why):
                     self.say(messages.Lost(why=why))
+                    self.gone = True
                 case pair if pager.whole:
                     pager.release_source(pair[1])
                     for s in pair:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from mig.memory import pager_main
 from mig.migration.journal import Journal
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job
@@ -87,6 +89,7 @@ def test_a_keeper_that_is_late(lab: LabUnderTest, job: Job, faults: Faults, case
         late = Journal(mid, "destination", lab.path("n3", "/run/mig/journal")).read()[0].data["keeper"]
         lab.signal("n3", late, signal.SIGSTOP)
         faults.clear("n3", "before_prepare")
+        time.sleep(pager_main.REFUSED + 1)  # its pager gives up on the page source, and must not wait for that again at its exit
         faults.set("n2", "before_commit", "hang")
         move = Background(job, "n3")
         faults.wait("n2", "before_commit")
