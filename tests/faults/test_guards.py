@@ -76,7 +76,7 @@ def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Ex
     job.end()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_guard_goes_on_when_home_is_shut_down(lab: LabUnderTest, expected: Expected) -> None:
     """At once; home does not start it again."""
     job = Guarded(lab, "shut-down")
@@ -102,7 +102,7 @@ def lose_checkpoints(job: Guarded) -> int:
     return agent
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_home_has_lost_its_checkpoints_when_the_host_dies(lab: LabUnderTest, expected: Expected) -> None:
     """It gets the guard's."""
     job = Guarded(lab, "lost", "-N", "n2")
@@ -116,7 +116,7 @@ def test_home_has_lost_its_checkpoints_when_the_host_dies(lab: LabUnderTest, exp
     nothing_left(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_home_has_lost_its_checkpoints_when_it_is_restarted(lab: LabUnderTest, expected: Expected) -> None:
     """The guard cannot take over without a third node."""
     job = Guarded(lab, "lost-at-home", "-h")
@@ -166,7 +166,7 @@ def has_ended(lab: LabUnderTest, job: Guarded, by_hand: ByHand, expected: Expect
     nothing_left(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_somebody_wants_the_job_back_from_its_guard(lab: LabUnderTest, expected: Expected) -> None:
     """The guard is there, and runs it: its copy ends first."""
     job = Guarded(lab, "wanted-back", "-N", "n2")
@@ -180,7 +180,7 @@ def test_somebody_wants_the_job_back_from_its_guard(lab: LabUnderTest, expected:
     has_ended(lab, job, by_hand, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_somebody_wants_the_job_at_its_guard(lab: LabUnderTest, expected: Expected) -> None:
     """Home is there, and runs it: its copy ends first."""
     job = Guarded(lab, "wanted-there", "-h")
@@ -191,7 +191,7 @@ def test_somebody_wants_the_job_at_its_guard(lab: LabUnderTest, expected: Expect
     home_has_all(lab, job, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_the_guard_is_gone_for_good(lab: LabUnderTest, expected: Expected) -> None:
     """Or so somebody believes: when it is back after all, it does not go on with the job."""
     job = Guarded(lab, "guard-gone", "-h")
