@@ -52,7 +52,6 @@ class FileState:
     scanned_at: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
     program: Version | None = None  # of an executable file: mig.homefs.special.programs
-    program_names: tuple[int, str] = (0, "")  # its link count and path at that version
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when the file was last known to be shared
     generation: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file

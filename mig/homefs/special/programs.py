@@ -16,7 +16,6 @@ from mig.homefs.coherence.file_state import FileState
 from mig.homefs.guest import Key
 from mig.homefs.locks.handover import Warn
 from mig.homefs.node import version
-from mig.kernel import procfs
 
 _ANSWER_S = 1.0
 """Seconds for which a request waits for the keeper, whose answer may itself wait for a write that is queued behind that request."""
@@ -40,8 +39,6 @@ class RunningPrograms:
         self.check(use, fd)
         st = os.fstat(fd)
         use.program = version(st) if st.st_mode & 0o111 else None
-        if use.program is not None:
-            use.program_names = st.st_nlink, procfs.readlink(f"/proc/self/fd/{fd}")
 
     def check(self, use: FileState, fd: int) -> None:
         """Report if the file has changed while the guest executes it. After a change, this waits for the keeper's answer."""
@@ -51,12 +48,8 @@ class RunningPrograms:
         differs = (mtime, size) != (st.st_mtime_ns, st.st_size)
         if not differs and (st.st_ctime_ns == ctime or not st.st_nlink):  # replacing the file changes its ctime too
             return
-        is_certain = differs or bool(use.who)  # without a known writer, a restored mtime looks like chmod
-        path, is_answered = procfs.readlink(f"/proc/self/fd/{fd}"), threading.Event()
-        names, use.program_names = use.program_names, (st.st_nlink, path)
-        if not is_certain and names != use.program_names:  # link, unlink and rename explain the new ctime
-            use.program = version(st)
-            return
+        is_certain = differs or bool(use.who)  # without a known writer, a restored mtime looks like chmod or link
+        path, is_answered = os.readlink(f"/proc/self/fd/{fd}"), threading.Event()
 
         def answered(is_running: bool) -> None:
             is_first, use.program = use.program is not None, None if is_certain else version(st)
