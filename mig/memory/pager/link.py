@@ -49,7 +49,6 @@ class PagerLink:
         self._processes: list[Any] = []
         self._pushing = self._placed = False
         self._replaced = 0
-        self._reader: asyncio.Future[None] | None = None
         self.arrived, self.whole = asyncio.Event(), asyncio.Event()
         self.missing = 0
         self.silent, self.lacks_memory = 0.0, False
@@ -113,6 +112,11 @@ class PagerLink:
     async def _send(self, m: Message) -> None:
         await wire.asend(self._sock, **m.to_map())
 
+    async def _notify(self, m: Message) -> None:
+        """Send a message that a pager which has exited does not need. A replacement learns the state when it takes over."""
+        with contextlib.suppress(ConnectionError):
+            await self._send(m)
+
     def _connected(self, answer: wire.Map) -> None:
         if failed := read(answer, pager.Failed):
             raise MigError(f"the page source cannot be reached: {failed.error}")
@@ -122,9 +126,6 @@ class PagerLink:
     async def _replace(self) -> None:
         """Start a new pager that takes over from one of the dead pager's fd holders. Raises :class:`MigError` or ``OSError``."""
         old = self.guardians
-        if self._reader is not None:
-            self._reader.cancel()
-            await asyncio.gather(self._reader, return_exceptions=True)
         while True:
             guardian = next(filter(_lives, old), old[0])
             try:
@@ -162,7 +163,6 @@ class PagerLink:
         From now on, ``changed`` is called on progress, and ``lost`` is called once if the memory can never arrive.
         """
         self._processes = processes
-        self._reader = self._tasks.spawn(self._read(lost, changed))
         self._tasks.spawn(self._watch(lost, changed))
         await self._send(pager.Layout(processes=processes))  # it reads this before it listens to CRIU
 
@@ -174,8 +174,7 @@ class PagerLink:
     async def push(self) -> None:
         """Request all remaining memory, because the guest is running now."""
         self._pushing = True
-        with contextlib.suppress(ConnectionError):  # a replacement has died at its start; the next one is told
-            await self._send(pager.Push())
+        await self._notify(pager.Push())
 
     async def _read(self, lost: Callable[[str], None], changed: Callable[[], None]) -> None:
         with contextlib.suppress(EOFError, OSError):
@@ -193,7 +192,7 @@ class PagerLink:
                         self.lacks_memory = m.on
                     case pager.Whole():
                         self._all_here(m, changed)
-                        await self._send(pager.KnownWhole())
+                        await self._notify(pager.KnownWhole())
                     case pager.Guardians():
                         self.guardians = m.pids
                     case pager.Lost():
@@ -201,7 +200,7 @@ class PagerLink:
                     case pager.Placed():
                         self._placed = True  # a child that is born from now on lacks nothing, and nobody would close its userfaultfd
                         self._release_userfaultfds()
-                        await self._send(pager.LetGo())
+                        await self._notify(pager.LetGo())
                     case pager.All():
                         log.info("all memory is installed: %s", m)
                         self.arrived.set()
@@ -231,11 +230,16 @@ class PagerLink:
             os.close(fd)
 
     async def _watch(self, lost: Callable[[str], None], changed: Callable[[], None]) -> None:
-        """Replace the pager whenever it dies while pages are missing. Threads that need a page wait meanwhile."""
+        """Read the pager's messages, and replace it whenever it dies while pages are missing. Threads that need one wait meanwhile."""
         while True:
+            reader = self._tasks.spawn(self._read(lost, changed))
             await spawn.ended(self._process.pid)
             guarded = self._hold_userfaultfds()  # at once, because the fd holders may die too
-            await asyncio.sleep(0.02)  # let its final messages arrive
+            self._sock.shutdown(socket.SHUT_RD)  # EOF after its final messages, although fd holders keep the other end open
+            await asyncio.wait([reader])
+            if self._placed and not guarded and not self.arrived.is_set():  # only its statistics are lost
+                self.arrived.set()
+                self._all_here(pager.All(), changed)
             if self.arrived.is_set():
                 return
             self._process.wait()
@@ -251,12 +255,6 @@ class PagerLink:
             if why:
                 lost(why)  # what we hold stays until the guest has ended
                 return
-            self._reader = self._tasks.spawn(self._read(lost, changed))
-
-    async def end(self) -> None:
-        """Tell the pager that the guest has exited or will never run, so the source may free its memory. The cell must have been killed."""
-        with contextlib.suppress(OSError):
-            await self._send(pager.End())
 
     def close(self) -> None:
         """Stop the pager and its fd holders; idempotent. The cell must be empty."""
