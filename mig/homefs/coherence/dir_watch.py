@@ -219,7 +219,7 @@ class DirectoryWatcher:
                     stale += mount.all_stale()
             elif (file := self.files.heard(event)) is not None:
                 for mount, stale in zip(mounts, out, strict=True):
-                    stale += mount.used(file, is_watched=not mask & _UNIQUE)
+                    stale += mount.used(file, is_watched=not mask & (inotify.IN_OPEN | inotify.IN_IGNORED))
         self.was_irrelevant = not any(out)
         return out
 

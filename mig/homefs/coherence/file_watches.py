@@ -33,7 +33,7 @@ MAX_PROBES, MAX_READERS = 4096, 256
 UNUSED_S = 10.0
 """Seconds after which a watch that covers only attributes ends, unless they were sent again."""
 _ONE_LINK = inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
-_ANY_CHANGE = _ONE_LINK | inotify.IN_MODIFY
+_ANY_CHANGE = _ONE_LINK | inotify.IN_MODIFY | inotify.IN_MOVE_SELF  # a rename sets the ctime
 
 
 @dataclass(slots=True)
