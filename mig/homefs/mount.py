@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from mig import timeouts
-from mig.homefs import parking, threads
+from mig.homefs import birth_times, parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import USES_LOCKS, AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
@@ -230,6 +230,7 @@ class Mount:
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
         self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self.operations.table)))
+        self.operations.table = birth_times.wrap(self.operations.nodes, self.operations.table)
 
     def _may_prefetch(self, server: SharedState) -> bool:
         """Return whether requests may come ahead of the guest."""

@@ -92,6 +92,7 @@ class Node:
     negative_until: float = 0.0  # monotonic: the end of a directory's lease, see mig.homefs.coherence.negative_entries
     leased: Version | None = None  # when that lease began
     used: int = 0
+    birth: int = p.UNKNOWN_BIRTH  # until the host asks for birth times
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
     is_on_nfs: bool = False
     is_transient: bool = False  # its descriptor: mig.homefs.nfs
@@ -146,7 +147,7 @@ class CacheTimeouts:
         """Pack struct fuse_entry_out.  The host may cache the entry for ``name_s`` seconds, and with ``keep`` the attributes."""
         es, en = divmod(int(name_s * S), S)
         as_, an = self._timeout(node, keep=keep)
-        return p.ENTRY_OUT.pack(node.id, 0, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
+        return p.ENTRY_OUT.pack(node.id, node.birth, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 
     def attributes(self, node: Node, st: os.stat_result, *, keep: bool, back_ns: int = 0) -> bytes:
         """Pack struct fuse_attr_out.  ``keep`` lets the host cache it; ``back_ns`` is subtracted from the mtime."""

@@ -8,6 +8,7 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 
+from mig.homefs import protocol as p
 from mig.homefs.coherence import installed
 from mig.homefs.coherence.cached_metadata import CachedMetadata
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -20,6 +21,12 @@ from mig.homefs.node import CacheTimeouts, Node, is_unchanged, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
+from mig.kernel import libc
+
+
+def _read_birth(fd: int) -> int:
+    ns = libc.birth_time_of(fd)
+    return p.EPOCH + ns if ns is not None and 0 <= ns < 1 << 63 else p.NO_BIRTH
 
 
 class NodeTable(CachedMetadata):
@@ -43,6 +50,7 @@ class NodeTable(CachedMetadata):
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._cache_mode = standing
+        self._sends_births = False
         self.growth, self.entry_credit = growth, EntryCredit()
         self.own_pipes: set[tuple[int, int]] = set()
         """Named pipes that the guest has made or brought along; the names of others are not cached
@@ -146,6 +154,7 @@ class NodeTable(CachedMetadata):
         """
         try:
             until, st = time.monotonic(), os.stat(fd)
+            birth = _read_birth(fd) if self._sends_births else p.UNKNOWN_BIRTH
         except OSError:
             os.close(fd)
             raise
@@ -172,7 +181,7 @@ class NodeTable(CachedMetadata):
                 node.handles |= NAMELESS
             if node.is_on_nfs:
                 self._found_on_nfs(node)
-            node.used, node.lacks_atime = self._tick, False
+            node.used, node.lacks_atime, node.birth = self._tick, False, birth
             node.is_code = node.regular and is_code(name, self._names_above(node))
             node.stable = self._is_stable(node, st)
             node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
@@ -249,6 +258,12 @@ class NodeTable(CachedMetadata):
             node.asked = node.asked % 997 + 1
             back = node.asked
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
+
+    def birth(self, node_id: int) -> int:
+        """Return a node's encoded birth time.  From now on, each new entry has its own."""
+        node, self._sends_births = self.get(node_id), True
+        node.birth = birth = _read_birth(node.fd)
+        return birth
 
     def attributes_ahead(self, node_id: int) -> bytes:
         """Return a cacheable reply to a GETATTR that has not come yet, or nothing.

@@ -139,6 +139,8 @@ MISSING_S = 3.0
 WANTS_LISTING = 16  # in the padding of IN_HEADER; ENOENT may then have a body: a zero byte, and each name with one
 WANTS_LEASE, LEASED = 256, 1 << 56  # of a missing name (mig.homefs.coherence.negative_entries), or an open that may be pinned late
 WANTS_NEIGHBOURS = 512  # of a GETXATTR or LISTXATTR; a CACHEABLE reply then ends with nodes and their number (mig/relay/xattrs.c)
+WANTS_BIRTH = 16384  # of a GETATTR, whose reply then ends with the birth time; later entries have it as generation (mig/relay/statx.c)
+UNKNOWN_BIRTH, NO_BIRTH, EPOCH = range(3)  # a birth time is one of these, or EPOCH plus nanoseconds
 MAX_LISTED = 8192
 """The most names in the listing of a directory."""
 

@@ -73,7 +73,7 @@ CLOSE_RANGE_CLOEXEC = 4
 SPLICE_F_NONBLOCK = 2
 
 PIDFD_THREAD = os.O_EXCL
-AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x100, 0x2000, 0x4000
+AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_EMPTY_PATH, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x100, 0x1000, 0x2000, 0x4000
 STATX_TYPE, STATX_INO, STATX_SIZE, STATX_BTIME = 1, 0x100, 0x200, 0x800
 
 NR_capset = 126
@@ -242,9 +242,9 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
     _syscall("close_range", NR_close_range, first, last, flags)
 
 
-def _statx(path: str, flags: int, mask: int) -> bytes:
+def _statx(path: str, flags: int, mask: int, directory: int = AT_FDCWD) -> bytes:
     name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
-    _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), flags, mask, ctypes.addressof(b))
+    _syscall("statx", NR_statx, directory, ctypes.addressof(name), flags, mask, ctypes.addressof(b))
     return b.raw
 
 
@@ -267,8 +267,17 @@ def size(path: str, *, cached: bool) -> int:
 
 def birth_time(path: str | bytes) -> int:
     """Return when a file or symbolic link was created, in nanoseconds since 1970; 0 if its file system does not record that."""
-    mask, seconds, nanoseconds = struct.unpack_from("=I76xqI", _statx(os.fsdecode(path), AT_SYMLINK_NOFOLLOW, STATX_BTIME))
-    return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else 0
+    return _birth_time(_statx(os.fsdecode(path), AT_SYMLINK_NOFOLLOW, STATX_BTIME)) or 0
+
+
+def birth_time_of(fd: int) -> int | None:
+    """Return the :func:`birth_time` of an open file, or None if its file system does not record that."""
+    return _birth_time(_statx("", AT_EMPTY_PATH, STATX_BTIME, fd))
+
+
+def _birth_time(result: bytes) -> int | None:
+    mask, seconds, nanoseconds = struct.unpack_from("=I76xqI", result)
+    return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else None
 
 
 def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:

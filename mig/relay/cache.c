@@ -68,6 +68,7 @@ struct directory_end {
 
 struct cache {
 	struct shared *shared;
+	struct births *births;
 	int users, opens, pinned; /* the pinned opens come first, so that a program's many libraries slow no other request */
 	uint32_t drops, handles, generations[GENERATIONS];
 	struct entry *waiting, *slots[SLOTS];
@@ -87,7 +88,7 @@ void cache_attach(struct conn *c, int fd)
 		if (other->cache && other->cache->shared->mount == shared->mount)
 			c->cache = other->cache;
 	if (!c->cache && (c->cache = calloc(1, sizeof *c->cache)))
-		c->cache->shared = shared;
+		c->cache->shared = shared, c->cache->births = statx_new();
 	else
 		munmap(shared, sizeof *shared);
 	if (c->cache)
@@ -107,6 +108,7 @@ void cache_detach(struct conn *c)
 		listing_clear(&k->listings[i]);
 	for (struct entry *e; (e = k->waiting); free(e))
 		k->waiting = e->next;
+	statx_free(k->births);
 	munmap(k->shared, sizeof *k->shared);
 	free(k);
 }
@@ -114,6 +116,11 @@ void cache_detach(struct conn *c)
 struct shared *cache_shared(const struct cache *k)
 {
 	return k->shared;
+}
+
+struct births *cache_births(const struct cache *k)
+{
+	return k ? k->births : NULL;
 }
 
 uint32_t cache_invalidations(const struct cache *k, uint64_t node)

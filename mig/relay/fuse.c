@@ -12,11 +12,29 @@
 #include <string.h>
 #include <sys/uio.h>
 
-int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size)
+static int write_reply(int device, const struct reply *r)
 {
-	struct fuse_out_header out = {sizeof out + size, -error, unique};
+	struct fuse_out_header out = {sizeof out + r->size, -(uint32_t)r->error, r->unique};
 	release_order_reply(&out);
-	return writev(device, (struct iovec[]){{&out, sizeof out}, {(void *)body, size}}, 2) == (ssize_t)out.len;
+	return writev(device, (struct iovec[]){{&out, sizeof out}, {r->body, r->size}}, 2) == (ssize_t)out.len;
+}
+
+int fuse_reply(int device, uint64_t unique, int error, void *body, size_t size)
+{
+	struct reply r = {unique, error, body, size};
+	struct conn *c = all;
+	while (c && (c->fuse != FUSE || c->plain != device))
+		c = c->next;
+	return (!c || statx_reply(c, &r, 0)) && write_reply(device, &r);
+}
+
+int fuse_forward_reply(struct conn *c, unsigned char *message, size_t n)
+{
+	struct fuse_out_header out;
+	memcpy(&out, message, sizeof out);
+	struct reply r = {out.unique, -(uint32_t)out.error, message + sizeof out, n - sizeof out};
+	statx_reply(c, &r, 1);
+	return write_reply(c->plain, &r);
 }
 
 void fuse_add_flag(unsigned char *request, uint16_t flag)

@@ -7,8 +7,13 @@
 /* Answer the request of length n on the device, if its reply does not depend on home. Returns 0 if it must be forwarded. */
 int fuse_answer_locally(int device, const unsigned char *request, size_t n);
 
-/* Write a reply to the device. Returns 0 if that refuses it: the request is then forwarded, and home's reply meets the same error. */
-int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size);
+/* Write a reply to the device, perhaps changing body. Returns 0 if the request must be forwarded instead: it needs a birth time, or the
+ * device refuses the reply, as it will home's. */
+int fuse_reply(int device, uint64_t unique, int error, void *body, size_t size);
+
+/* Write home's reply to the device. Returns 0 and sets errno if that refuses it. */
+struct conn;
+int fuse_forward_reply(struct conn *c, unsigned char *message, size_t n);
 
 /* Set a flag for home in the last two bytes of a request's header. These and others are also in mig/homefs/protocol.py. */
 enum { HAS_CACHE = 1, WOULD_CACHE = 2, IS_PREFETCH = 64 };

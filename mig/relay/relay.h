@@ -128,6 +128,18 @@ int attributes_answer(int device, const struct fuse_in_header *in, uint32_t gene
 void attributes_forget(const struct fuse_in_header *in, uint64_t first, uint32_t generation); /* home executes it; first: the first bytes of its body */
 int attributes_are_lasting(uint64_t node, uint32_t generation); /* it has those of this file of installed software, for some seconds more */
 
+/* statx.c, which sees each request as it leaves the device, and each reply just before it goes there */
+struct reply {
+	uint64_t unique;
+	int error;
+	void *body;
+	size_t size;
+};
+struct births *statx_new(void);
+void statx_free(struct births *b);
+size_t statx_request(struct conn *c, unsigned char *message, size_t n); /* returns the new length, or 0 if it is answered */
+int statx_reply(struct conn *c, struct reply *reply, int is_homes);     /* adapts it for the kernel; 0: home must answer instead */
+
 /* early_readdir.c; generation: as above. flags: the first word of the request's body */
 struct fuse_read_in;
 int early_readdir_request(const struct fuse_in_header *in, uint32_t flags, uint32_t generation, int is_alone); /* it goes home; 1: ask for names */
@@ -191,6 +203,7 @@ enum { MISSING_MS = 3000 };                /* how long a cached reply other than
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
 struct shared *cache_shared(const struct cache *k);
+struct births *cache_births(const struct cache *k); /* k and the result may be NULL */
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
 uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 uint32_t cache_generation(const struct cache *k, uint64_t node);    /* also changes with each request that may change the node */

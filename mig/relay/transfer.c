@@ -102,8 +102,11 @@ static int read_plain(struct conn *c)
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && !held && c->plain_in == PERHAPS))
 		c->plain_in = 0;
-	if (n > 0 && c->fuse == FUSE && !own && !held)
+	if (n > 0 && c->fuse == FUSE && !own && !held) {
 		release_order_request(to, n);
+		if (!(n = statx_request(c, to, n)))
+			return 1;
+	}
 	if (n < 0 && c->fuse == FUSE && errno == EAGAIN)
 		release_order_drained();
 	if (n > 0 && (c->fuse == FUSE || c->fuse == TUN) && !own && !held && output_order_hold(c, to, n))
@@ -169,10 +172,8 @@ static int answer_fuse(struct conn *c)
 		if (b->to - b->from < length)
 			break;
 		size_t for_kernel = prefetch_reply(c, b->data + b->from, file_readahead_reply(c, b->data + b->from, length));
-		if (for_kernel)
-			release_order_reply(b->data + b->from);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
-		if (for_kernel && write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
+		if (for_kernel && !fuse_forward_reply(c, b->data + b->from, for_kernel) && errno != ENOENT && errno != EINVAL && !would_block()) {
 			c->plain_end = c->plain_gone = moved = 1;
 			break;
 		}
