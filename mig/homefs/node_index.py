@@ -27,7 +27,7 @@ _IN_USE = 8
 
 
 class NodeIndex:
-    """The nodes of one mount, with at most ``max_open`` descriptors.  Thread-safe.
+    """The nodes of one mount, with about ``max_open`` descriptors, or one for each open file.  Thread-safe.
 
     Methods raise ``OSError`` (``ESTALE``) for a node that the host has forgotten, or whose file is no longer where it was.
     """
@@ -42,6 +42,7 @@ class NodeIndex:
         self._parked = ParkedNodes()
         self._max_open = max_open
         self._open = 1
+        self._opened_since = 0  # the descriptors that were opened since some were last closed
         self._next = ROOT_ID + 1
         self._tick = 0
         self._in_use: defaultdict[int, deque[int]] = defaultdict(lambda: deque(maxlen=_IN_USE))  # node ids, by thread
@@ -245,15 +246,16 @@ class NodeIndex:
         """Count the node's new descriptor, and close older ones if there are too many.  Needs the lock."""
         node.used = self._tick = self._tick + 1
         self._open += 1
-        if self._open > self._max_open:
+        self._opened_since += 1
+        if self._open > self._max_open and self._opened_since > self._max_open // 16:  # those of the guest's open files cannot be closed
+            self._opened_since = 0
             self._close_some()
 
     def _close_some(self) -> None:
         """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
         idle = sorted((n.used, n.id, n) for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID)
-        # A stalled thread would find another file under its descriptor's number. Our own nodes are in the youngest quarter, which stays.
-        others = [thread.ident or 0 for thread in threading.enumerate() if thread is not threading.current_thread()]
-        in_use = {number for thread in others for number in list(self._in_use.get(thread, ()))}
+        # A thread would find another file under its descriptor's number. The new node is in the youngest quarter, which stays.
+        in_use = {number for thread in threading.enumerate() for number in list(self._in_use.get(thread.ident or 0, ()))}
         for used, _, node in idle[: len(idle) * 3 // 4]:
             if node.id not in in_use and node.used == used:  # get() takes no lock, and each close lets other threads run
                 self._close(node)

@@ -306,3 +306,14 @@ def test_a_file_that_gets_the_inode_number_of_a_node_without_a_descriptor_is_ano
             for n in range(0, 40, 2):
                 stack.enter_context(mmap.mmap(stack.enter_context((guest.here / f"new{n}").open("r+b")).fileno(), 3))[:] = b"two"
             assert set(guest.ask("[os.pread(fd, 9, 0).decode() for fd in fds]")) == {"two"}
+
+
+def test_a_request_keeps_its_descriptors_when_open_files_take_all_others(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _FEW_DESCRIPTORS) as guest:
+        guest.do("""
+            for n in range(20): os.makedirs(f'd{n}/a/b')
+            kept = [open(f'f{n}', 'w') for n in range(40)]
+            open('d0/a/b/it', 'w').close()
+            for n in range(19): os.rename(f'd{n}/a/b/it', f'd{n + 1}/a/b/it'); os.link(f'd{n + 1}/a/b/it', f'd{n}/a/link')
+        """)
+        assert list(guest.here.rglob("it")) == [guest.here / "d19/a/b/it"] and len(list(guest.here.glob("d*/a/link"))) == 19
