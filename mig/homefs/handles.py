@@ -86,6 +86,7 @@ class HandleTable:
         self.directories: dict[int, OpenDirectory] = {}
         self.pin: Callable[[int], None] = lambda number: None
         """Opens the file or directory behind a handle that the host has made up (:mod:`mig.homefs.coherence.host_cache`)."""
+        self._by_node: dict[int, dict[int, OpenFile]] = {}
         self._next = 1
         self._lock = threading.Lock()
 
@@ -95,10 +96,20 @@ class HandleTable:
             number = self._next | marks
             self._next += 1
         if isinstance(opened, OpenFile):
-            self.files[number] = opened
+            self.put(number, opened)
         else:
             self.directories[number] = opened
         return number
+
+    def put(self, number: int, opened: OpenFile) -> None:
+        """Give ``opened`` the handle ``number``."""
+        with self._lock:
+            self.files[number] = self._by_node.setdefault(opened.node, {})[number] = opened
+
+    def of_node(self, node: int) -> list[OpenFile]:
+        """Return the open files of ``node``."""
+        with self._lock:
+            return list(self._by_node.get(node, {}).values())
 
     def file(self, number: int) -> OpenFile:
         """Return the open file with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
@@ -134,7 +145,11 @@ class HandleTable:
 
     def release(self, number: int) -> OpenFile | OpenDirectory | None:
         """Close the handle ``number``, which drops its flock(2) lock, and return what it referred to."""
-        opened = self.files.pop(number, None)
+        with self._lock:
+            if (opened := self.files.pop(number, None)) is not None:
+                del (others := self._by_node[opened.node])[number]
+                if not others:
+                    del self._by_node[opened.node]
         if opened is None:
             directory = self.directories.pop(number, None)
             if directory is not None:

@@ -19,6 +19,7 @@ class CachedEntries:
     """The entries that the host of one mount may have cached.  Does no I/O; the caller must serialize access."""
 
     _names: dict[Name, tuple[float, int]] = field(default_factory=dict)  # until (monotonic), node
+    _by_directory: dict[int, set[Name]] = field(default_factory=dict)
     _busy: dict[int, float] = field(default_factory=dict)
     _prune_at: int = 4096
 
@@ -26,11 +27,12 @@ class CachedEntries:
         """Record that the entry ``name`` is being sent to the host, and return the seconds for which the host may cache it."""
         if now < self._busy.get(name[0], 0.0):
             if self.node(name) != node:  # else the earlier grant stands: the host's kernel may never see the reply to a prefetch
-                self._names.pop(name, None)
+                self.withdraw(name)
             return 0.0
-        self._names[name] = max(now + timeout_s, self._names.get(name, (0.0, 0))[0]), node
+        self.restore(name, (max(now + timeout_s, self._names.get(name, (0.0, 0))[0]), node))
         if len(self._names) > self._prune_at:
-            self._names = {k: v for k, v in self._names.items() if v[0] + ARRIVED_S > now}
+            for expired in [k for k, v in self._names.items() if v[0] + ARRIVED_S <= now]:
+                self.withdraw(expired)
             self._prune_at = max(4096, 2 * len(self._names))
         return timeout_s
 
@@ -46,14 +48,19 @@ class CachedEntries:
 
     def withdraw(self, name: Name) -> tuple[float, int] | None:
         """Remove ``name``, which the host knows or will learn to be gone.  Returns the record for :meth:`restore`."""
-        return self._names.pop(name, None)
+        if (was := self._names.pop(name, None)) is not None:
+            (siblings := self._by_directory[name[0]]).remove(name)
+            if not siblings:
+                del self._by_directory[name[0]]
+        return was
 
     def restore(self, name: Name, was: tuple[float, int] | None) -> None:
         """Set the record of ``name`` to a result of :meth:`withdraw`, even in a directory whose entries are uncacheable."""
         if was is None:
-            self._names.pop(name, None)
+            self.withdraw(name)
         else:
             self._names[name] = was
+            self._by_directory.setdefault(name[0], set()).add(name)
 
     def mark_stale(self, name: Name) -> set[int]:
         """Record that home has removed or replaced ``name``.  Returns the old node and its descendants, which the host may still reach
@@ -61,13 +68,13 @@ class CachedEntries:
         """
         _, node = self._names.get(name, (0.0, 0))
         self._busy[name[0]] = time.monotonic() + BUSY_S
-        self._names[name] = 0.0, node
+        self.restore(name, (0.0, node))
         return {node} | self.below(node)
 
     def below(self, directory: int) -> set[int]:
         """Return the nodes of all recorded entries in ``directory`` and its subdirectories."""
         found, new = set[int](), {directory}
-        while new := {child for (parent, _), (_, child) in self._names.items() if parent in new} - found:
+        while new := {self._names[name][1] for parent in new for name in self._by_directory.get(parent, ())} - found:
             found |= new
         return found
 
@@ -77,7 +84,7 @@ class CachedEntries:
 
     def names_in(self, directory: int) -> list[Name]:
         """Return the recorded entries in ``directory``."""
-        return [name for name in self._names if name[0] == directory]
+        return list(self._by_directory.get(directory, ()))
 
     def leads(self) -> dict[Name, int]:
         """Return the node of each recorded entry, as the host knows it."""
@@ -86,5 +93,6 @@ class CachedEntries:
     def take(self, spared: Callable[[int, int], bool]) -> dict[Name, float]:
         """Remove and return all entries with their expiry times, except those whose directory and node are ``spared``."""
         names = {name: until for name, (until, node) in self._names.items() if not spared(name[0], node)}
-        self._names = {name: v for name, v in self._names.items() if name not in names}
+        for name in names:
+            self.withdraw(name)
         return names

@@ -38,7 +38,7 @@ class Growth:
             node.host_size = size
 
     def _readers(self, node: Node) -> list[OpenFile]:
-        return [f for f in list(self._handles.files.values()) if f.node == node.id and f.flags & os.O_ACCMODE != os.O_WRONLY]
+        return [f for f in self._handles.of_node(node.id) if f.flags & os.O_ACCMODE != os.O_WRONLY]
 
     def _store(self, node: Node, reader: OpenFile, size: int) -> None:
         with contextlib.suppress(OSError):  # closed meanwhile

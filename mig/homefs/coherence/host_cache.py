@@ -400,7 +400,7 @@ class HostCacheLayer:
             unchanged = version(os.fstat(fd)) == cached.version and self._sharing.cache_mode(node.key) is CacheMode.ALONE
             node.opened, node.version = cached.version if unchanged else None, None
             node.handles += 1
-            handles.files[handle] = OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True)
+            handles.put(handle, OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True))
         if not unchanged:
             self._sharing.was_opened_at(node.key, cached.version)
             self._invalidate(node.key, lambda: None)

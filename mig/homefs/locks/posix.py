@@ -77,6 +77,8 @@ class RecordLocks:
     def __init__(self, nodes: NodeTable, handles: HandleTable, guest: GuestLocks) -> None:
         self._nodes, self._handles, self._guest = nodes, handles, guest
         self.owners: dict[Who, LockOwner] = {}
+        self._by_node: dict[int, list[LockOwner]] = {}
+        self._node_of: dict[int, int] = {}  # each open handle that has had a lock request
         self.open_files: set[int] = set()
         """Lock owners that are open files, as the guest's host has found out."""
         self._delegation: Delegation | None = None
@@ -161,6 +163,14 @@ class RecordLocks:
         """Return whether the owner ``who`` made its last lock request through the handle ``fh``."""
         return who in self.owners and self.owners[who].fh == fh
 
+    def has_owners(self, node: int) -> bool:
+        """Return whether any owner has or awaits a lock on the file ``node``.  Needs no lock."""
+        return node in self._by_node
+
+    def through(self, fh: int) -> list[LockOwner]:
+        """Return the owners that made their last request through the handle ``fh``, or use its description."""
+        return [o for o in self._by_node.get(self._node_of.get(fh, 0), ()) if fh in (o.fh, o.by)]
+
     def flush(self, who: Who) -> None:
         """The owner closed a descriptor of the file, which drops all its locks there."""
         self.end_delegation(who[0])
@@ -169,8 +179,9 @@ class RecordLocks:
 
     def release(self, fh: int) -> None:
         """Release the locks taken through ``fh`` on its last close.  These are OFD locks, which no FLUSH releases."""
-        for o in [o for o in self.owners.values() if fh in (o.fh, o.by)]:
+        for o in self.through(fh):
             self._unlock_all(o)
+        self._node_of.pop(fh, None)
 
     def drop(self) -> None:
         """Release all locks."""
@@ -185,6 +196,8 @@ class RecordLocks:
             if o.fd >= 0:
                 os.close(o.fd)
         self.owners.clear()
+        self._by_node.clear()
+        self._node_of.clear()
 
     # -- delegation ------------------------------------------------------------------------------------------------------------------
 
@@ -196,7 +209,7 @@ class RecordLocks:
         """
         self.end_delegation()
         o = self.owners.get(a.who)
-        if o is None or o.by != a.fh or o.owed or o.wanted or sum(who[0] == a.node for who in self.owners) > 1:
+        if o is None or o.by != a.fh or o.owed or o.wanted or len(self._by_node[a.node]) > 1:
             return False
         try:
             handover.take(o.fd, sc.F_WRLCK, *WHOLE)
@@ -240,9 +253,9 @@ class RecordLocks:
         Libraries (Java's FileLock, databases) exclude the users within a process by device and inode, and have missed this one.
         """
         o, new = self.owners.get(a.who), self._handles.file(a.fh)
-        if o is None or a.lock[0] == sc.F_UNLCK or new.is_renumbered or not conflict(o.held, *a.lock):
+        if o is None or a.lock[0] == sc.F_UNLCK or new.is_renumbered:
             return
-        if (old := self._handles.files.get(o.fh)) is not None and old.is_renumbered:
+        if (old := self._handles.files.get(o.fh)) is not None and old.is_renumbered and conflict(o.held, *a.lock):
             what = f"it has locked {os.readlink(f'/proc/self/fd/{new.fd}')} twice, through descriptors from before and after a move"
             self._guest.warn(f"{what}, and may take them for two files because the device number has changed", unreliable=False)
 
@@ -250,6 +263,8 @@ class RecordLocks:
         o = self.owners.get(a.who)
         if o is None:
             o = self.owners[a.who] = LockOwner(self._handles.file(a.fh).key, a.pid, who=a.who)
+            self._by_node.setdefault(a.node, []).append(o)
+        self._node_of[a.fh] = a.node
         o.fh, o.pid = a.fh, a.pid or o.pid
         return o
 
@@ -281,7 +296,7 @@ class RecordLocks:
 
     def _description(self, a: LockRequest) -> tuple[int, int]:
         f = self._handles.file(a.fh)
-        if f.is_lent or any(o.by == a.fh for o in self.owners.values()):
+        if f.is_lent or any(o.by == a.fh for o in self.through(a.fh)):
             return self._open(a.node, f.flags & os.O_ACCMODE), 0
         return f.duplicate(), a.fh
 
@@ -300,6 +315,11 @@ class RecordLocks:
     def _tidy(self, o: LockOwner) -> None:
         if not o.held and not o.wanted and not o.is_inherited and self.owners.get(o.who) is o:
             del self.owners[o.who]
+            (others := self._by_node[o.who[0]]).remove(o)
+            if not others:
+                del self._by_node[o.who[0]]
+            if not self.owners:  # RELEASEs are not passed on then
+                self._node_of.clear()
             if o.fd >= 0:
                 o.release(self._guest)
 

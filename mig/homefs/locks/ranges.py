@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, LAST, Lock
@@ -12,10 +13,11 @@ WHOSE = 1 << 62
 """A magic offset beyond any file.  F_OFD_GETLK there returns the FUSE file handle as the lock's first byte."""
 
 
-def put(held: Iterable[Lock], kind: int, start: int, end: int) -> list[Lock]:
-    """Return an owner's locks, sorted by offset, after it sets this range to ``kind`` (F_UNLCK unlocks)."""
+def put(held: list[Lock], kind: int, start: int, end: int) -> list[Lock]:
+    """Return an owner's locks after it sets this range to ``kind`` (F_UNLCK unlocks).  Both lists are sorted by offset."""
+    first, last = bisect_left(held, start - 1, key=lambda x: x[2]), bisect_right(held, end + 1, key=lambda x: x[1])
     rest: list[Lock] = [] if kind == F_UNLCK else [(kind, start, end)]
-    for k, s, e in held:
+    for k, s, e in held[first:last]:  # those that overlap or touch it
         if s < start:
             rest.append((k, s, min(e, start - 1)))
         if e > end:
@@ -26,14 +28,18 @@ def put(held: Iterable[Lock], kind: int, start: int, end: int) -> list[Lock]:
             out[-1] = (k, out[-1][1], e)
         else:
             out.append((k, s, e))
-    return out
+    return [*held[:first], *out, *held[last:]]
 
 
-def without(held: Iterable[Lock], others: Iterable[Lock]) -> list[Lock]:
+def without(held: Iterable[Lock], others: list[Lock]) -> list[Lock]:
     """Return the parts of ``held`` that ``others`` do not cover with a lock at least as strong."""
-    out = list(held)
-    for kind, start, end in others:
-        out = [lock for k, s, e in out for lock in (put([(k, s, e)], F_UNLCK, start, end) if k <= kind else [(k, s, e)])]
+    out: list[Lock] = []
+    for k, s, e in held:
+        parts = [(k, s, e)]
+        for kind, start, end in others:
+            if k <= kind and start <= e and s <= end:
+                parts = put(parts, F_UNLCK, start, end)
+        out += parts
     return out
 
 

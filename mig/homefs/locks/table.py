@@ -167,7 +167,7 @@ class LockTable:
 
     def has_record_locks(self, node: int) -> bool:
         """Return whether any owner on this mount has or awaits a record lock on the file ``node``."""
-        return any(who[0] == node for who in list(self._records.owners))
+        return self._records.has_owners(node)
 
     def is_interrupted(self, unique: int) -> bool:
         """Return whether an INTERRUPT has arrived for the request ``unique``, which does not wait for a lock."""
@@ -214,7 +214,7 @@ class LockTable:
             # CRIU takes the copy's locks before it closes what it has mapped files by
             if not self._guest.arriving or self._records.is_by((node, owner), fh):
                 self._records.flush((node, owner))
-            if fh in self._flocks.holders or any(o.fh == fh for o in self._records.owners.values()):
+            if fh in self._flocks.holders or any(o.fh == fh for o in self._records.through(fh)):
                 self._closing.add(fh)
 
     def release(self, fh: int) -> None:
@@ -225,7 +225,7 @@ class LockTable:
 
     def _release(self, fh: int) -> None:
         with self._guest.lock:
-            frees = fh in self._flocks.holders or any(fh in (o.fh, o.by) for o in self._records.owners.values())
+            frees = fh in self._flocks.holders or self._records.through(fh)
         if frees:
             self._keep_if_dying()
         with self._guest.lock:
