@@ -201,6 +201,8 @@ class SocketEnd:
                 raise
             if not self._connected:
                 return False
+            if e.errno == errno.ECONNRESET and not self._stream:  # reported once, and ahead of the messages that are still queued
+                return self._read()
             data, flags, ended = b"", 0, True
         if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
             why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"
