@@ -75,11 +75,10 @@ class Relay:
 
     async def run(self) -> None:
         """Relay until the link closes."""
-        loop = asyncio.get_running_loop()
         for number in self._answers:
             self._pumps[number] = self._tasks.spawn(self._pump(number))
         with contextlib.suppress(ConnectionError):
-            while len(packet := await loop.sock_recv(self._link, HEAD.size + _CHUNK)) >= HEAD.size:
+            while len(packet := await self._receive()) >= HEAD.size:
                 op, a, b = HEAD.unpack_from(packet)
                 if op == b"S":
                     self._on_signal(a, _origin(packet), from_guest=bool(b))
@@ -107,6 +106,11 @@ class Relay:
             while ends:
                 os.close(ends.popitem()[1])
         self._link.close()
+
+    async def _receive(self) -> bytes:
+        while True:
+            with contextlib.suppress(ConnectionResetError):  # an order was left unread; reported once, and ahead of the queued packets
+                return await asyncio.get_running_loop().sock_recv(self._link, HEAD.size + _CHUNK)
 
     async def _send(self, op: bytes, a: int, b: int = 0, data: bytes = b"") -> None:
         async with self._sending:
