@@ -47,11 +47,13 @@ class Link:
         self._serial = 0
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
+        self._is_started = False
         self.open = True
 
     def start(self) -> None:
         """Start receiving frames; until then they wait in the socket."""
         if self.open:
+            self._is_started = True
             self._loop.add_reader(self._fd, self._readable)
 
     def send(self, kind: Kind, payload: bytes = b"") -> None:
@@ -198,9 +200,10 @@ class Link:
                 self._loop.add_writer(self._fd, self._flush)
             return
         except OSError as e:
-            # Deferred, because the caller of send() may be in the middle of changing its own state.
             self._out.clear()
-            self._loop.call_soon(self._lose, e)
+            if not (self._is_started and isinstance(e, ConnectionError)):  # else the reader finds the end, after the peer's last frames
+                # Deferred, because the caller of send() may be in the middle of changing its own state.
+                self._loop.call_soon(self._lose, e)
         if self._blocked:
             self._blocked = False
             self._loop.remove_writer(self._fd)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
-from mig.channels.frames import Frame, Kind
+import pytest
+
+from mig.channels.frames import Frame, Kind, header
 from mig.channels.link import Link
 from tests.support.kernel.channels_lab import connection, until
 from tests.support.waiting import PATIENCE
@@ -31,3 +34,28 @@ def test_overlapping_requests_each_get_their_acknowledgment() -> None:
             far.close()
 
     asyncio.run(scenario())
+
+
+def test_a_failed_send_does_not_drop_the_frames_that_have_arrived() -> None:
+    async def scenario() -> None:
+        seen: list[bytes | None] = []
+        ours, peer = socket.socketpair()
+        link = Link(ours, lambda frame: seen.append(frame.payload), lambda _: seen.append(None))
+        link.start()
+        with peer:
+            peer.sendall(header(Kind.DATA, 4) + b"last")
+        with pytest.raises(ConnectionError):
+            await link.request(Kind.SYNC)
+        assert seen == [b"last", None]
+
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
+
+
+def test_a_failed_send_ends_a_link_that_does_not_receive_yet() -> None:
+    async def scenario() -> None:
+        ours, peer = socket.socketpair()
+        peer.close()
+        with pytest.raises(ConnectionError):
+            await Link(ours, lambda _: None, lambda _: None).request(Kind.SYNC)
+
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
