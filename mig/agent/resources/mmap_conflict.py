@@ -114,7 +114,8 @@ class ConflictResolver:
                         self._tasks.spawn(self._on_missing_file(files, lacking))
                     case fileserver_queries.Caller(id=number, what=what) if what == USES_LOCKS:
                         files.may_hold_locks = True
-                        await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
+                        with contextlib.suppress(ConnectionError):  # the server has died, and its last warnings may still be queued
+                            await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=False).to_map())
                     case fileserver_queries.Caller() as caller:
                         self._tasks.spawn(self._ask_caller(files, caller))
                     case fileserver_queries.Dying(id=number):
