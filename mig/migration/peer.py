@@ -160,11 +160,20 @@ class Destination:
         """Send all images in ``img_dir`` as one header message and a raw stream. Return the number of bytes.
 
         ``pages`` replaces the contents of some images. ``head`` has the other fields of :class:`mig.messages.migration.Images`.
+        Raises :class:`PeerError` if the destination has reported an error and closed the connection, and otherwise ``OSError``.
         """
+        try:
+            return await self._send_images(img_dir, pages or {}, head)
+        except (BrokenPipeError, ConnectionResetError) as e:
+            with contextlib.suppress(OSError, EOFError):  # the socket does not block, and all that the peer has sent is queued
+                if self.sock is not None and (m := wire.recv(self.sock)).get("op") == Failed.op:
+                    raise self._failure(m) from e
+            raise
+
+    async def _send_images(self, img_dir: str, pages: Mapping[str, Contents], head: Mapping[str, Any]) -> int:
         assert self.sock is not None
         loop = asyncio.get_running_loop()
         found = {name: os.stat(f"{img_dir}/{name}").st_size for name in os.listdir(img_dir) if name.endswith(".img")}
-        pages = pages or {}
         files = sorted((found | {name: p.size for name, p in pages.items()}).items())
         total = sum(size for _, size in files)
         await wire.asend(self.sock, **Images(files=files, keeps_datagrams=True, **head).to_map())
