@@ -6,6 +6,7 @@ Both ends block on a connected stream socket.  They raise :class:`mig.errors.Mig
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import Iterator
 
@@ -60,6 +61,10 @@ def send(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
         wire.send(conn, **All(ranges=dict(memory.ranges) if memory is not None else {}).to_map())
         expect(conn, Counts)
         return sent
+    except (BrokenPipeError, ConnectionResetError):
+        with contextlib.suppress(OSError, EOFError):
+            expect(conn, Counts)  # raises the refusal, if the peer has sent one before it closed
+        raise
     finally:
         if memory is not None:
             memory.close()

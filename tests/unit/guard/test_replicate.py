@@ -97,3 +97,13 @@ def test_one_that_is_too_large_or_damaged_does_not_count(both: tuple[CheckpointD
     with pytest.raises((Damaged, MigError), match="not as it was saved"):
         carry(home, guard, 1)
     assert guard.numbers() == []
+
+
+def test_a_refusal_is_reported_and_not_the_send_that_fails_after_it(both: tuple[CheckpointDir, CheckpointDir]) -> None:
+    home, _ = both
+    save(home, 1, {PAGE: b"a" * PAGE})
+    ours, theirs = socket.socketpair()
+    with theirs:
+        replicate.wire.send(theirs, **Refused(error=MigError("its disk is full").to_wire()).to_map())
+    with ours, pytest.raises(MigError, match="its disk is full"):
+        replicate.send(ours, home, 1)
