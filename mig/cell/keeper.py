@@ -151,6 +151,7 @@ class Keeper(RunningKeeper):
                     self.host_cgroups.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
+                self._has_new_pong.set()
                 self._tasks.spawn(self._report_skew(wall_clock.skew(pong.realtime, pong.sent, lease.clock)))
                 self._check_parent(pong.exited_parent)
             case children.ParentExited(pid=pid):

@@ -62,6 +62,7 @@ class RunningKeeper(DestinationKeeper):
         self.parked: mount.FuseMount | None = None
         """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
+        self._has_new_pong = asyncio.Event()
         self.holding = self._has_reported_skew = False
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals(lambda warning: self.guest.warnings.append(warning))
@@ -198,6 +199,8 @@ class RunningKeeper(DestinationKeeper):
             await self.services.finish()
             if self.older_home is None:
                 await self.proxies.finish()
+            if self.mode == "remote" and not self.proxies.has_channels:  # else home has to acknowledge their end
+                await self._wait_for_home()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await self._wait_for_write_back()
@@ -391,6 +394,13 @@ class RunningKeeper(DestinationKeeper):
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
+
+    async def _wait_for_home(self) -> None:
+        """Wait out a network outage. Once we close the connection it is not resumed, and a reset discards what is still unsent."""
+        if self._pong is not None:
+            self._has_new_pong.clear()
+            await self._ping()
+            await self._has_new_pong.wait()
 
     def _stall_reason(self) -> str:
         if self._lease.is_frozen and self._lease.paused:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Callable, Iterator
 
@@ -262,6 +263,29 @@ def test_outage_while_the_guest_prints(
         assert "all pages" in lines[-2] and lines[-1].endswith(" bye")
     finally:
         os.close(to_guest)
+        running.close()
+    nothing_left(lab)
+
+
+@pytest.mark.long
+def test_a_guest_without_channels_exits_during_an_outage(lab: LabUnderTest) -> None:
+    """A signal is on its way from home. It would reset a connection that the host has closed, with the exit status still unsent."""
+    command = "sleep 9999 & wait $!"
+    running = enter.Running(lab.lab, lab.lab.node(HOME), ["bash", "-c", command], user="1000", stdio=[null(), null(), null()])
+
+    def pid_on(node: str) -> str:
+        return lab.run(node, ["pgrep", "-xf", "sleep 9999"]).stdout.strip()
+
+    try:
+        lab.wait_for(lambda: pid_on(HOME), what="it runs")
+        pid = pid_on(HOME)
+        assert lab.run(HOME, ["migrate", pid, "n2"]).returncode == 0
+        with no_address(lab):
+            assert lab.run("n2", f"kill -TERM {pid_on('n2')}").returncode == 0
+            assert lab.run(HOME, f"kill -USR1 {pid}").returncode == 0
+            time.sleep(40)  # the relay has given up a closed connection by then, and the host retransmits less often than home
+        assert enter.exit_status(running.wait()) == 128 + signal.SIGTERM
+    finally:
         running.close()
     nothing_left(lab)
 

@@ -302,6 +302,11 @@ class Proxies:
             self._missing = missing
         return list(self._released)
 
+    @property
+    def has_channels(self) -> bool:
+        """Whether any pipe, terminal or socket is proxied now."""
+        return bool(self._live)
+
     async def finish(self) -> None:
         """Flush all output of the exited guest to the agent. Raises ``ConnectionError`` if a pipe's output may be incomplete."""
         for p in list(self._live.values()):
