@@ -31,7 +31,7 @@ enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_
 enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
 enum { SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
 enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
-enum { WNOHANG = 1, WALL = 0x40000000 };
+enum { WNOHANG = 1, WALL = 0x40000000, ECONNRESET = 104 };
 
 struct pollfd { int fd; short events, revents; };
 struct packet { unsigned char op, pad[3]; int a; L b; int data[32]; };
@@ -193,6 +193,8 @@ __attribute__((used)) void deputy(L *sp)
 		}
 		if (fds[1].revents) {
 			L size = sc(READ, link_fd, (L)&order, sizeof order, 0);
+			if (size == -ECONNRESET)
+				continue; /* it comes once, ahead of the queued orders */
 			if (size <= 0 && is_child)
 				finish(SIGKILL);
 			else if (size <= 0)

@@ -25,7 +25,8 @@ enum {
 	GETPPID = 110, SIGNALFD4 = 289, CLOSE_RANGE = 436,
 };
 enum { SIGRTMAX = 64 };
-enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000, EAGAIN = 11, EINTR = 4 };
+enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000 };
+enum { EINTR = 4, EAGAIN = 11, ECONNRESET = 104 };
 enum { RLIMIT_CORE = 4, PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
 enum { PIPES = 32, CHUNK = 65536, HEAD = 16 };
 enum mode { UNUSED, READS, WRITES };
@@ -125,7 +126,7 @@ static void serve_link(void)
 	L size = sc(READ, link->fd, (L)&packet, sizeof packet, 0);
 	int i = packet.a;
 
-	if (size == -EINTR)
+	if (size == -EINTR || size == -ECONNRESET) /* the latter comes once, ahead of the queued orders */
 		return;
 	if (size < HEAD)
 		finish(sc(GETPID, 0, 0, 0, 0) == pid ? SIGKILL : 0);

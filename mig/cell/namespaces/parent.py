@@ -43,11 +43,14 @@ def send_packet(sock: socket.socket, m: Message, *fds: int) -> None:
 
 def recv_packet(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
     """Receive one message of a ``known`` type, appending attached descriptors to ``fds``. Raises ``EOFError`` if the peer has closed."""
-    if fds is None:
-        packet = sock.recv(MAX_PACKET)
-    else:
-        packet, received, _, _ = socket.recv_fds(sock, MAX_PACKET, _MOST_FDS)
-        fds += received
+    try:
+        if fds is None:
+            packet = sock.recv(MAX_PACKET)
+        else:
+            packet, received, _, _ = socket.recv_fds(sock, MAX_PACKET, _MOST_FDS)
+            fds += received
+    except ConnectionResetError:  # the peer has left a packet unread; reported once, and ahead of its own
+        return recv_packet(sock, *known, fds=fds)
     if not packet:
         raise EOFError("the peer has closed the socket")
     if (m := read(wire.unpack(packet), *known)) is None:
