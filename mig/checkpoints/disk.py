@@ -250,10 +250,7 @@ class CheckpointDir:
 
     def record_takeover(self, what: str) -> None:
         """Record that the guard has taken the job over, with ``what`` as its state."""
-        fresh = self.directory / f"{_ELSEWHERE}.new"
-        fresh.write_text(what)
-        fresh.rename(self.directory / _ELSEWHERE)
-        _sync(self.directory)
+        files.write_atomically(self.directory / _ELSEWHERE, what.encode())
 
     def clear_takeover(self) -> None:
         """Remove the record of a takeover, because the job continues here."""

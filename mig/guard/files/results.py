@@ -118,11 +118,7 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
         putting.sync(root)
         taken.files, taken.conflicts = sum(t.changed for t in changed.things.values()), sorted(set(putting.conflicts))
         with syscalls.as_root():
-            fresh = Path(kept, f"{_WHOLE}.new")
-            fresh.write_bytes(wire.dumps(vars(taken)))
-            files.sync(str(fresh))
-            fresh.rename(Path(kept, _WHOLE))
-            files.sync(kept)
+            files.write_atomically(Path(kept, _WHOLE), wire.dumps(vars(taken)))
         is_over = True
         return taken
     finally:

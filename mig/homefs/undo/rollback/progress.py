@@ -14,6 +14,7 @@ from struct import Struct
 import msgpack
 
 from mig.homefs.undo import records as r
+from mig.homefs.undo.files import write_atomically
 from mig.homefs.undo.records import Key
 from mig.kernel.fullio import pread_all, pwrite_all, write_all
 
@@ -131,9 +132,7 @@ Checked = dict[Key, tuple[int, int]]
 
 def note_checked(directory: str, files: Checked, stopped: str = "") -> None:
     """Store the result of the conflict check for a resumed rollback.  ``stopped`` is the reason why it must not resume."""
-    fresh = Path(directory, "checked.new")
-    fresh.write_bytes(msgpack.packb((list(files.items()), os.fsencode(stopped))))
-    fresh.rename(f"{directory}/checked")
+    write_atomically(f"{directory}/checked", msgpack.packb((list(files.items()), os.fsencode(stopped))))
 
 
 def checked(directory: str) -> tuple[Checked, str]:

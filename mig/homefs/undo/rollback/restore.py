@@ -211,6 +211,5 @@ def _write_out(history: History, device: int) -> None:
 
 
 def _settle(path: str, last: r.Record) -> None:
-    old, whole = Path(f"{path}/log"), Path(f"{path}/log-whole")
-    whole.write_bytes(r.without_torn(old.read_bytes()) + r.pack(last))
-    whole.replace(old)
+    file = Path(f"{path}/log")
+    files.write_atomically(file, r.without_torn(file.read_bytes()) + r.pack(last))
