@@ -30,7 +30,7 @@ from mig.homefs.special.busy_programs import after_writers
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
-from mig.kernel import inotify, openers, syscalls
+from mig.kernel import inotify, openers, procfs, syscalls
 
 __all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operations", "Request"]
 
@@ -297,7 +297,7 @@ class Operations(NameOperations):
         if self._has_warned or has_no_descriptor or node.virtual or not self.nodes.numbers.is_displaced(node.key, node.number):
             return
         self._has_warned = True
-        what = f"its open file {os.readlink(f'/proc/self/fd/{fd}')} has another inode number away from home"
+        what = f"its open file {procfs.readlink(f'/proc/self/fd/{fd}')} has another inode number away from home"
         self.warn(f"{what}, because a file on another file system has the same; it may have taken its file for a new one")
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:

@@ -21,6 +21,7 @@ from mig.homefs import threads
 from mig.homefs.coherence.find_openers import Found
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.guest import Key
+from mig.kernel import procfs
 from mig.kernel.fullio import pread_all, pwrite_all
 
 CREDIT_S = 0.05
@@ -164,7 +165,7 @@ def _write(fd: int, flags: int, data: memoryview, offset: int, runs: Runs) -> No
 
 def _path(fd: int) -> str:
     try:
-        return os.readlink(f"/proc/self/fd/{fd}")
+        return procfs.readlink(f"/proc/self/fd/{fd}")
     except OSError:
         return ""  # closed meanwhile
 

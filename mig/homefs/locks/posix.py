@@ -19,7 +19,7 @@ from mig.homefs.locks.handover import GuestLocks, Holder
 from mig.homefs.locks.ranges import WHOLE, conflict, put, without, would_deadlock
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
-from mig.kernel import as_owner
+from mig.kernel import as_owner, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock, in_turn, may_read
 
@@ -256,7 +256,7 @@ class RecordLocks:
         if o is None or a.lock[0] == sc.F_UNLCK or new.is_renumbered:
             return
         if (old := self._handles.files.get(o.fh)) is not None and old.is_renumbered and conflict(o.held, *a.lock):
-            what = f"it has locked {os.readlink(f'/proc/self/fd/{new.fd}')} twice, through descriptors from before and after a move"
+            what = f"it has locked {procfs.readlink(f'/proc/self/fd/{new.fd}')} twice, through descriptors from before and after a move"
             self._guest.warn(f"{what}, and may take them for two files because the device number has changed", unreliable=False)
 
     def _owner(self, a: LockRequest) -> LockOwner:

@@ -63,7 +63,7 @@ class Databases:
         if origin != _UNKNOWN or self.renumbered:
             return _SALT
         if node.handles > 1:  # the file server was restarted, and no longer knows
-            what = f"it has opened the SQLite database {os.readlink(f'/proc/self/fd/{fd}')} beside a connection from before its restart"
+            what = f"it has opened the SQLite database {procfs.readlink(f'/proc/self/fd/{fd}')} beside a connection from before its restart"
             self._warn(f"{what}, and the two may not exclude each other")
         return 0
 

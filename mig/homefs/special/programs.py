@@ -16,6 +16,7 @@ from mig.homefs.coherence.file_state import FileState
 from mig.homefs.guest import Key
 from mig.homefs.locks.handover import Warn
 from mig.homefs.node import version
+from mig.kernel import procfs
 
 _ANSWER_S = 1.0
 """Seconds for which a request waits for the keeper, whose answer may itself wait for a write that is queued behind that request."""
@@ -49,7 +50,7 @@ class RunningPrograms:
         if not differs and (st.st_ctime_ns == ctime or not st.st_nlink):  # replacing the file changes its ctime too
             return
         is_certain = differs or bool(use.who)  # without a known writer, a restored mtime looks like chmod or link
-        path, is_answered = os.readlink(f"/proc/self/fd/{fd}"), threading.Event()
+        path, is_answered = procfs.readlink(f"/proc/self/fd/{fd}"), threading.Event()
 
         def answered(is_running: bool) -> None:
             is_first, use.program = use.program is not None, None if is_certain else version(st)
