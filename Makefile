@@ -3,6 +3,7 @@
 PYTHON := .venv/bin/python
 PART   :=
 ARGS   :=
+STALLS :=
 
 .DEFAULT_GOAL := help
 .PHONY: help env demo test soak bench economy lint deb
@@ -18,7 +19,7 @@ demo: env ## watch real programs move from a busy node to idle ones, and finish 
 
 test: ## the tests; PART=unit|kernel|cluster|faults, or ARGS= for pytest; PART=thorough: more of them; PART=machines: on virtual machines
 	@sh tools/omdev/setup/bootstrap.sh test $(filter machines thorough,$(PART))
-	@$(if $(filter-out thorough,$(PART))$(ARGS),$(PYTHON) -m pytest $(if $(filter thorough,$(PART)),-m thorough,$(if $(PART),tests/$(PART))) $(ARGS),tests/all.sh $(PYTHON) $(PART))
+	@$(if $(STALLS),PYTHONPATH="$(CURDIR)/tests/support/stalls") $(if $(filter-out thorough,$(PART))$(ARGS),$(PYTHON) -m pytest $(if $(filter thorough,$(PART)),-m thorough,$(if $(PART),tests/$(PART))) $(ARGS),tests/all.sh $(PYTHON) $(PART))
 
 soak: env ## the tests that take minutes: many moves, large simulations, hostile input; PART= and ARGS= as above
 	@sh tools/omdev/setup/bootstrap.sh test soak
