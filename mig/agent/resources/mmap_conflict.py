@@ -166,7 +166,7 @@ class ConflictResolver:
             if not await self._move_home_or_wait(reason):
                 return False
         if why := await self._try_move_home(reason):
-            self.notify(Notice(kind="error", text=f"{reason}, but it could not come home: {why}", unreliable=True))
+            self.notify(Notice(kind="error", text=f"{reason}, but it could not come home: {why}; {losses.RUN_AGAIN}", unreliable=True))
             if not self._holds_opens:  # the open goes on, and may block until the guest is at home
                 self._tasks.spawn(self.recall(reason))
         return bool(why)
