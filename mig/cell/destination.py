@@ -34,7 +34,7 @@ from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.cell.resources.tracers import Tracers
-from mig.cell.restore import file_offsets
+from mig.cell.restore import dropped_locks, file_offsets
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.home_locks import HomeLocks
 from mig.cell.restore.lazy_memory import LazyMemory
@@ -320,14 +320,16 @@ class DestinationKeeper(KeeperBase):
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
+        dropped = dropped_locks.find(str(self.work / "img"), self.guest.pids, self.prepared.files.device if self.prepared.files else 0)
         signalled = self.guest.with_signals()
-        inside = signalled or self.settings.inner or locks.inner or self.semaphores.is_traced
+        inside = signalled or self.settings.inner or locks.inner or dropped or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
         await self.memory.push()
         await cell.released()
         if inside:
             make_interruptible(t for p in signalled for t in self.guest.rewound_threads(p, str(self.work / "img")))
             locks.take_inside(self.guest.pids())
+            locks.lost += dropped_locks.retake(dropped)
             self.semaphores.trace()
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw, self.semaphores.hand_over)
         locks.close()

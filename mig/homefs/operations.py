@@ -382,7 +382,7 @@ class Operations(NameOperations):
 
     def flush(self, r: Request) -> bytes:
         fh, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
-        self.locks.flush(r.node, fh, owner)
+        self.locks.flush(r.node, fh, owner, is_crius=self.databases.is_surely_restoring(r.uid))
         if (f := self.handles.files.get(fh)) is not None and f.flags & os.O_ACCMODE:
             self._write_to_server(f)
             self._mapped.unwritten.report(f.key)

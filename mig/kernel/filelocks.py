@@ -25,14 +25,17 @@ _WAITER = re.compile(r"-> (?:POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+(\S+) (\S+) (\
 def held(pid: int | str, fd: int) -> dict[str, list[Lock]]:
     """Return the locks in a descriptor's fdinfo by kind. Raises ``FileNotFoundError`` if the process or descriptor is gone.
 
-    FLOCK and OFDLCK locks belong to the open file description. POSIX locks are the process's record locks on that file.
+    FLOCK and OFDLCK locks belong to the open file description. POSIX locks are only those that the process took through it.
     """
     text = procfs.read(f"/proc/{pid}/fdinfo/{fd}").decode(errors="replace")
     out: dict[str, list[Lock]] = {}
     for kind, mode, start, end in _LINE.findall(text):
-        lock = (F_WRLCK if mode == "WRITE" else F_RDLCK, int(start), LAST if end == "EOF" else int(end))
-        out.setdefault(kind, []).append(lock)
+        out.setdefault(kind, []).append(_parse(mode, start, end))
     return out
+
+
+def _parse(mode: str, start: str, end: str) -> Lock:
+    return F_WRLCK if mode == "WRITE" else F_RDLCK, int(start), LAST if end == "EOF" else int(end)
 
 
 def descriptors(pid: int) -> list[int]:
@@ -52,13 +55,13 @@ def locked(pid: int) -> Iterator[tuple[int, dict[str, list[Lock]]]]:
 
 
 def records(pid: int) -> dict[int, list[Lock]]:
-    """Return the process's POSIX record locks, keyed by one descriptor per file, a readable one if possible."""
-    by_file: dict[tuple[int, int], int] = {}
+    """Return the process's POSIX record locks in the order of their offsets, keyed by one descriptor per file, if possible readable."""
+    by_file: dict[tuple[int, int], list[int]] = {}
     found = {fd: locks["POSIX"] for fd, locks in locked(pid) if "POSIX" in locks}
     for fd in sorted(found, key=lambda fd: may_read(pid, fd)):
         st = os.stat(f"/proc/{pid}/fd/{fd}")
-        by_file[st.st_dev, st.st_ino] = fd
-    return {fd: found[fd] for fd in by_file.values()}
+        by_file.setdefault((st.st_dev, st.st_ino), []).append(fd)
+    return {fds[-1]: sorted({lock for fd in fds for lock in found[fd]}, key=lambda lock: lock[1]) for fds in by_file.values()}
 
 
 def may_read(pid: int | str, fd: int) -> bool:
@@ -79,19 +82,20 @@ def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
     return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind and file in ("", w[4])]
 
 
-def exposed_waiter(file: str, lock: Lock, *, reads: bool) -> int | None:
-    """Return the PID (-1: unknown) of a waiter that could get a part of ``lock`` during :func:`hand_over`, or None.
+def waiters() -> list[tuple[int, str, Lock]]:
+    """Return the PID (-1: unknown), the file as in :func:`file_of`, and the wanted lock of each waiter for a record lock."""
+    return [(int(pid), file, _parse(mode, start, end)) for mode, pid, file, start, end in _WAITER.findall(Path("/proc/locks").read_text())]
 
-    ``file`` is as :func:`file_of` returns it, ``reads`` as in :class:`LockHolder`. One of the two :func:`parts` is always write-locked, so
-    a waiter that needs both is safe. So is a writer, if the other part is read-locked meanwhile.
+
+def is_exposed(lock: Lock, wanted: Lock, *, reads: bool) -> bool:
+    """Return whether a waiter for ``wanted`` could get a part of ``lock`` during :func:`hand_over`. ``reads``: see :class:`LockHolder`.
+
+    One of the two :func:`parts` is always write-locked, so a waiter that needs both is safe. So is a writer, if the other part is
+    read-locked meanwhile.
     """
-    kind, start, end = lock
-    for mode, pid, name, first, last in _WAITER.findall(Path("/proc/locks").read_text()) if kind == F_WRLCK else ():
-        low, high = int(first), LAST if last == "EOF" else int(last)
-        needs_both = start < end and low <= start < high
-        if name == file and low <= end and start <= high and not needs_both and (mode == "READ" or not reads):
-            return int(pid)
-    return None
+    (kind, start, end), (mode, low, high) = lock, wanted
+    needs_both = start < end and low <= start < high
+    return kind == F_WRLCK and low <= end and start <= high and not needs_both and (mode == F_RDLCK or not reads)
 
 
 def has_records(pids: Iterable[int]) -> bool:

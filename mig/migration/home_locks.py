@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import logging
 import os
 import re
@@ -32,23 +33,23 @@ class Flock:
     exclusive: bool
 
 
-def check_handover(pid: int | str, fd: int, lock: filelocks.Lock, *, reads: bool) -> None:
-    """Raise :class:`MigError` if a waiting process could get a part of the record lock ``lock`` while it changes owner."""
-    waiter = filelocks.exposed_waiter(filelocks.file_of(pid, fd), lock, reads=reads)
-    if waiter is not None:
-        who = f"process {waiter}" if waiter > 0 else "another process"
-        raise MigError(
-            f"{who} waits for a part of its write lock on {os.readlink(f'/proc/{pid}/fd/{fd}')}, and could get that during the move",
-            hint="try again when the lock has been released",
-        )
+def check_handover(locks: Iterable[tuple[int, int, filelocks.Lock]]) -> None:
+    """Raise :class:`MigError` if a waiter could get a part of one of these record locks (pid, fd, lock) while it changes owner."""
+    exclusive = [(pid, fd, lock) for pid, fd, lock in locks if lock[0] == filelocks.F_WRLCK]
+    file_of, may_read = functools.cache(filelocks.file_of), functools.cache(filelocks.may_read)
+    for waiter, file, wanted in filelocks.waiters() if exclusive else ():
+        for pid, fd, lock in exclusive:
+            if filelocks.is_exposed(lock, wanted, reads=may_read(pid, fd)) and file_of(pid, fd) == file:
+                who, path = f"process {waiter}" if waiter > 0 else "another process", procfs.readlink(f"/proc/{pid}/fd/{fd}")
+                raise MigError(
+                    f"{who} waits for a part of its write lock on {path}, and could get that during the move",
+                    hint="try again when the lock has been released",
+                )
 
 
 def check_record_locks(pids: Iterable[int]) -> None:
-    """Apply :func:`check_handover` to every record lock of these frozen processes."""
-    for pid in pids:
-        for fd, locks in filelocks.records(pid).items():
-            for lock in locks:
-                check_handover(pid, fd, lock, reads=filelocks.may_read(pid, fd))
+    """Apply :func:`check_handover` to the record locks of these frozen processes."""
+    check_handover((pid, fd, lock) for pid in pids for fd, locks in filelocks.records(pid).items() for lock in locks)
 
 
 def scan(pids: Iterable[int]) -> tuple[list[tuple[int, int, bool]], list[tuple[int, int]]]:

@@ -21,7 +21,21 @@ from typing import Any
 from mig import native, progress, timeouts
 from mig.cpu import compatibility, frames, programs
 from mig.cpu.features import Abilities
-from mig.criu import build_ids, features, hide_memory, images, io_uring, layout, links, process_attrs, unix_ends, unlinked, vdso, warmup
+from mig.criu import (
+    build_ids,
+    features,
+    hide_memory,
+    images,
+    io_uring,
+    layout,
+    links,
+    process_attrs,
+    record_locks,
+    unix_ends,
+    unlinked,
+    vdso,
+    warmup,
+)
 from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
 from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
@@ -323,13 +337,14 @@ class SourceBase:
         asyncio.get_running_loop().call_soon(self._choose_plain, chosen)  # when the helper has its order, and before all that follows
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, _, found = await all_of(dumped, self.meanwhile(), self._read_unsaved_state())
+            result, _, (found, locks) = await all_of(dumped, self.meanwhile(), self._read_unsaved_state())
             await rest
         finally:
             if not rest.done():
                 rest.cancel()
                 await asyncio.wait([rest])
         self.sandbox.after_dump(self.img)
+        record_locks.save(self.img, locks)
         self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
@@ -357,13 +372,13 @@ class SourceBase:
     async def meanwhile(self) -> None:
         """Do a subclass's additional work while CRIU dumps. The default does nothing."""
 
-    async def _read_unsaved_state(self) -> list[Setting]:
-        """Read the socket state and process attributes that CRIU does not save."""
+    async def _read_unsaved_state(self) -> tuple[list[Setting], list[images.Lock]]:
+        """Read the socket state, process attributes and locks that CRIU does not save."""
 
-        def read() -> list[Setting]:
+        def read() -> tuple[list[Setting], list[images.Lock]]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
-            return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
+            return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home), record_locks.read(self.targets)
 
         return await asyncio.to_thread(read)
 

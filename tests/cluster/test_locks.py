@@ -120,3 +120,34 @@ def test_a_reader_that_waits_for_a_part_of_a_write_lock_prevents_the_move(lab: A
         s.do("fcntl.lockf(db, fcntl.LOCK_UN)")
         lab.wait_for(lab.path("n1", "/tmp/lock/db-got").exists)
         s.move(moves[-1])
+
+
+CHILD_LOCKS = """
+import fcntl, struct, tempfile
+os.ftruncate(fd := {file}, 4096)
+ready, end = os.pipe(), os.pipe()
+if not os.fork():
+    os.close(end[1])
+    memory = mmap.mmap(fd, 4096)
+    fcntl.lockf(fd, fcntl.LOCK_EX, 3)
+    os.write(ready[1], b"x"), os.read(end[0], 1), os._exit(0)
+os.read(ready[0], 1)
+def is_locked(): return fcntl.fcntl(fd, fcntl.F_GETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, 0, 0, 1, 0))[0] == fcntl.F_WRLCK
+"""
+FILES = {
+    "named": "tempfile.mkstemp(dir='/var/tmp')[0]",
+    "memfd": "os.memfd_create('locked')",
+    "deleted": "os.unlink((made := tempfile.mkstemp(dir='/var/tmp'))[1]) or made[0]",
+    "shm": "os.unlink((made := tempfile.mkstemp(dir='/dev/shm'))[1]) or made[0]",
+}
+
+
+@pytest.mark.parametrize("file", FILES)
+@pytest.mark.thorough
+def test_a_child_keeps_its_lock_on_an_inherited_file_that_it_maps(lab: Any, file: str) -> None:
+    """CRIU omits such a lock, and closes another descriptor of the file after it has restored the locks."""
+    with servant(lab, 1000) as s:
+        s.do(CHILD_LOCKS.format(file=FILES[file]))
+        for to in ROUND[:4]:
+            s.move(to)
+            assert s.ask("is_locked()"), f"after the move to {to}"

@@ -82,3 +82,27 @@ def test_a_job_with_locks_is_warned_after_a_takeover(own_lab: Callable[..., LabU
     lab.kill(HOME)
     lab.wait_for(lambda: lab.events("n3", kind="move", outcome="arrived", was="stored"), "it runs again")
     assert warnings(lab, "n3") == 1
+
+
+HOLDS = """
+import fcntl, mmap, os, sys
+memory = mmap.mmap(fd := os.open("lock", os.O_RDWR), 1)
+fcntl.lockf(fd, fcntl.LOCK_EX)
+os.system(": > at-a; until [ -e go-a ]; do sleep 0.1; done")
+if not os.fork():
+    os.lockf(fd, os.F_TEST, 0)
+    os._exit(0)
+print("held" if os.wait()[1] else "free")
+"""
+
+
+def test_a_lock_on_a_mapped_file_is_held_again_after_a_reboot(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    job = Script(lab, "locks", f"python3 -Sc '{HOLDS}' > result 2> /dev/null; : > done", "-h", setup="echo > lock")
+    job.at("a")
+    job.save()
+    lab.kill(HOME)
+    lab.start(HOME)
+    lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived", was="stored"), "it runs again")
+    job.go("a")
+    assert job.result() == "held\n"

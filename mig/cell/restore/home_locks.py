@@ -70,9 +70,7 @@ class HomeLocks:
             lock = (e.type, e.start, handover.last(e.start, e.length))
             self._transfers.append(LockTransfer(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
         try:
-            for p in self._transfers:
-                if p.flag != FL_FLOCK:
-                    check_handover("self", p.fd, p.lock, reads=filelocks.may_read("self", p.fd))
+            check_handover((os.getpid(), p.fd, p.lock) for p in self._transfers if p.flag != FL_FLOCK)
         except MigError:
             self.close()
             raise

@@ -382,10 +382,10 @@ def _of_processes(pids: Iterable[int]) -> Iterator[OldLocks]:
             st = os.stat(f"/proc/{p}/fd/{fd}")
             key = (st.st_dev, st.st_ino)
             if "POSIX" in locks:
-                records[key] = locks["POSIX"]
+                records.setdefault(key, []).extend(locks["POSIX"])
             for flock in (what == "FLOCK" for what in locks if what != "POSIX"):
                 copy = libc.pidfd_getfd(p, fd)
-                if any(o.flock == flock and libc.kcmp(me, me, libc.KCMP_FILE, o.fd, copy) == 0 for o in found):
+                if any(o.key == key and o.flock == flock and libc.kcmp(me, me, libc.KCMP_FILE, o.fd, copy) == 0 for o in found):
                     os.close(copy)
                 else:
                     found.append(OldLocks(key, flock, [(locks["FLOCK"][0][0], *WHOLE)] if flock else locks["OFDLCK"], copy))

@@ -201,18 +201,18 @@ class LockTable:
             (kind, start, end), pid = self._records.test(LockRequest(node, owner, fh, pid, (kind, start, end)))
         return p.LK_OUT.pack(start, end, kind, pid)
 
-    def flush(self, node: int, fh: int, owner: int) -> None:
+    def flush(self, node: int, fh: int, owner: int, *, is_crius: bool) -> None:
         """FLUSH: the owner closed a descriptor of the file, which drops all its fcntl locks there."""
         if not self._records.owners and not self._flocks.holders:
             return
-        self._close_or_defer(partial(self._flush, node, fh, self._handles.owner(fh, owner)))
+        self._close_or_defer(partial(self._flush, node, fh, self._handles.owner(fh, owner), is_crius=is_crius))
 
-    def _flush(self, node: int, fh: int, owner: int) -> None:
+    def _flush(self, node: int, fh: int, owner: int, *, is_crius: bool) -> None:
         if (node, owner) in self._records.owners:
             self._keep_if_dying()
         with self._guest.lock:
             # CRIU takes the copy's locks before it closes what it has mapped files by
-            if not self._guest.arriving or self._records.is_by((node, owner), fh):
+            if not (is_crius or self._guest.arriving) or self._records.is_by((node, owner), fh):
                 self._records.flush((node, owner))
             if fh in self._flocks.holders or any(o.fh == fh for o in self._records.through(fh)):
                 self._closing.add(fh)

@@ -40,6 +40,10 @@ class Databases:
         """Return whether an open by ``uid`` is CRIU's."""
         return uid == 0 and not self.is_restored
 
+    def is_surely_restoring(self, uid: int) -> bool:
+        """Like :meth:`is_restoring`, but false under an older keeper, which never reports the end of the restore."""
+        return self._device != _UNKNOWN and self.is_restoring(uid)
+
     def is_leaving_home(self, uid: int) -> bool:
         """Return whether an open by ``uid`` is CRIU's, for a guest that has had the file open at home."""
         return self._from_home and not self._is_running and self.is_restoring(uid)
