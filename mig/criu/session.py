@@ -103,7 +103,8 @@ class Worker:
         except (BrokenPipeError, ConnectionResetError) as e:
             if (status := self._process.wait()) < 0 and req.type == rpc.DUMP:
                 why = f"CRIU died ({_how(status)}) while dumping the process, which may crash as a result"
-                raise log.CriuKilled(why, hint="if it still runs, try again; dmesg on its node shows whether memory ran out") from e
+                hint = "if it still runs, try again; dmesg on its node shows whether memory ran out"
+                raise log.CriuKilled(why, reasons=[f"CRIU: {line}"] if (line := self._first_error(req)) else None, hint=hint) from e
             raise self._failure(rpc, req, f"died ({_how(status)})") from e
         if not resp.success:
             raise self._failure(rpc, req, resp.cr_errmsg or (os.strerror(resp.cr_errno) if resp.cr_errno else "failed"))
@@ -120,13 +121,17 @@ class Worker:
             self._process.kill()
             return self._process.wait()
 
-    def _failure(self, rpc: Any, req: Any, what: str) -> log.CriuError:
+    def _first_error(self, req: Any) -> str:
         text = _read_log(req.opts) if req.HasField("opts") else ""
         first = log.first_error(text)
         if not first:
             os.lseek(self._stderr_fd, 0, os.SEEK_SET)
             output = os.read(self._stderr_fd, 4096).decode(errors="replace").strip()
             first = log.first_error(output) or (output.splitlines() or [""])[-1]
+        return first
+
+    def _failure(self, rpc: Any, req: Any, what: str) -> log.CriuError:
+        first = self._first_error(req)
         if doing := {rpc.DUMP: "dump", rpc.RESTORE: "restore"}.get(req.type):
             return log.CriuError.of(first or what, doing)
         return log.CriuError(f"CRIU could not answer: {first or what}", first_error=first)
