@@ -244,7 +244,7 @@ def _mappings(pid: int) -> list[Mapping]:
     out: dict[tuple[str, int], Mapping] = {}
     for v in procfs.maps(pid):
         shared, is_deleted = v.perms[3] == "s", v.path.endswith(" (deleted)")
-        if not v.path or v.path[0] == "[" or not (shared or is_deleted or v.path.startswith(("/dev/", "anon_inode:"))):
+        if not v.path or v.path[0] == "[" or not (shared or is_deleted or v.path.startswith(("/dev/", "anon_inode:", "socket:"))):
             continue
         if v.path == uring.RING and not uring.is_left_over(pid, v.ino):
             continue  # its descriptor tells

@@ -33,6 +33,11 @@ KINDS = {
         "run it at home",
         "CRIU maps such memory (memfd_create(2), F_SEAL_WRITE) before it seals it, and then sealing fails.",
     ),
+    "mapped-socket": Kind(
+        "{who} has a socket mapped into its memory ({what})",
+        "turn off its zero-copy receive, or run it at home",
+        "CRIU takes each mapped socket for a packet socket, and aborts on one for TCP.",
+    ),
     "huge-pages": Kind(
         "{who} uses reserved huge pages ({what})",
         "use transparent huge pages instead",
@@ -54,7 +59,7 @@ def mapped(scene: TreeSnapshot, m: Member, v: Mapping) -> Iterator[Obstacle]:
     path = v.path.removesuffix(" (deleted)")
     for test, kind in _BY_PATH:
         if test(scene, v):
-            if kind in ("io_uring", "sealed-memory") or not any(f.target == v.path for f in m.files):
+            if kind in ("io_uring", "sealed-memory", "mapped-socket") or not any(f.target == v.path for f in m.files):
                 yield Obstacle(kind, m, path.removeprefix("anon_inode:"), str(v.disk >> 20))
             return
     if v.shared and (v.dev, v.ino) not in scene.semaphores and (holders := scene.mapped.get((v.dev, v.ino))):
@@ -67,6 +72,7 @@ _BY_PATH: tuple[tuple[Callable[[TreeSnapshot, Mapping], bool], str], ...] = (
     (lambda s, v: v.path.startswith("/anon_hugepage") or any(v.path.startswith(d + "/") for d in s.hugetlbfs), "huge-pages"),
     (lambda s, v: v.path == "anon_inode:[io_uring]", "io_uring"),
     (lambda s, v: v.path == _SECRET, "secret-memory"),
+    (lambda s, v: v.path.startswith("socket:"), "mapped-socket"),
     (lambda s, v: v.sealed, "sealed-memory"),
     (lambda s, v: v.path.startswith("anon_inode:"), "kernel-object"),
     (lambda s, v: v.path.startswith(GPU_PATHS), "gpu"),

@@ -5,6 +5,7 @@ import mmap
 import os
 import re
 import resource
+import socket
 import struct
 
 from .common import BEFORE, Stops, between, call, child, directory, moves, refused, same, soon, status, syscall
@@ -216,6 +217,16 @@ def memfd() -> Stops:
         same((call("fcntl", fd, 1034), os.readlink(f"/proc/self/fd/{fd}")), (6, "/memfd:object (deleted)"))
         os.pwrite(fd, b"C", 0)
         same((m[:], os.pread(fd, 99, 0)), (b"Content", b"Content"))
+
+
+@refused("TCP socket that is mapped for zero-copy receive", "mapped-socket")
+def mapped_socket() -> Stops:
+    with socket.socket() as s:
+        at = area(PAGE, READ, SHARED, s.fileno())
+        while True:
+            yield
+            with open("/proc/self/maps") as maps:
+                same([int(line.partition("-")[0], 16) for line in maps if "socket:" in line], [at])
 
 
 @refused("memfd that is sealed against writing and mapped", "sealed-memory")

@@ -144,6 +144,7 @@ MAPPINGS = [
     ("shared-memory", Mapping("/dev/shm/x", True, True, (0, 1), 44)),
     ("secret-memory", Mapping("/secretmem (deleted)", True, True, (0, 1), 45)),
     ("sealed-memory", Mapping("/memfd:x (deleted)", True, False, (0, 1), 45, sealed=True)),
+    ("mapped-socket", Mapping("socket:[45]", False, False, (0, 8), 45)),
     ("sysv-memory", Mapping("/SYSV00000000 (deleted)", True, True, (0, 1), 45)),
     ("huge-pages", Mapping("/anon_hugepage (deleted)", False, True, (0, 15), 46)),
     ("huge-pages", Mapping("/dev/hugepages/x", True, True, (0, 15), 46)),
