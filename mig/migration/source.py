@@ -54,7 +54,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
-from mig.migration import home_locks, workdir
+from mig.migration import home_locks, mapped_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -378,6 +378,8 @@ class SourceBase:
         def read() -> tuple[list[Setting], list[images.Lock]]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
+            if self.at_home:
+                mapped_locks.check_at_home(self.targets, self._mapped)
             return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home), record_locks.read(self.targets)
 
         return await asyncio.to_thread(read)

@@ -151,3 +151,18 @@ def test_a_child_keeps_its_lock_on_an_inherited_file_that_it_maps(lab: Any, file
         for to in ROUND[:4]:
             s.move(to)
             assert s.ask("is_locked()"), f"after the move to {to}"
+
+
+@pytest.mark.thorough
+def test_a_lock_that_only_a_mapping_holds_prevents_the_move(lab: Any) -> None:
+    lab.run("n1", "echo > /dev/shm/kept", 1000, check=True)  # on an overlay, a mapping does not keep the lock
+    with servant(lab, 1000) as s:
+        s.do("import ctypes, fcntl; libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p")
+        for to in ("n2", "n3"):
+            s.do("with open('/dev/shm/kept') as f: fcntl.flock(f, fcntl.LOCK_EX); at = libc.mmap(None, 1, 1, 2, f.fileno(), None)")
+            r = lab.run("n1", ["migrate", str(s.pid), to], 1000)
+            assert r.returncode == 4 and "it has closed /dev/shm/kept" in r.stderr
+            assert lab.run("n1", "flock -n /dev/shm/kept true").returncode == 1
+            s.do("libc.munmap(ctypes.c_void_p(at), 1)")
+            s.move(to)
+    lab.run("n1", "rm /dev/shm/kept", check=True)

@@ -17,6 +17,7 @@ from mig.criu.images import FL_FLOCK, FL_OFD, FL_POSIX, Lock
 from mig.homefs.locks.ranges import WHOSE
 from mig.kernel import libc, procfs
 from mig.kernel import syscalls as sc
+from mig.migration import mapped_locks
 from mig.model import HeldLock
 
 FLAGS = {"flock": FL_FLOCK, "ofd": FL_OFD}
@@ -52,7 +53,9 @@ async def into_images(img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pi
     """Add the locks from home's table, which ``ask`` fetches, to the images. CRIU itself saw only locks on the cell's in-memory files."""
     if held := await ask():
         found = await asyncio.to_thread(opened, held, pids)
-        images.write_locks(img, [*images.locks(img), *of_guest(await ask(), found)])
+        held = await ask()
+        mapped_locks.check(pids, {_shown(h) for h in held} - {d.ino for d in found})
+        images.write_locks(img, [*images.locks(img), *of_guest(held, found)])
 
 
 def _shown(h: HeldLock) -> int:
