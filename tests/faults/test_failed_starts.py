@@ -61,6 +61,8 @@ def test_it_goes_on_if_omdiscd_dies(lab: Any, faults: Faults) -> None:
     faults.wait("n2", "at_barrier")
     lab.signal(HOME, lab.daemon_pid(HOME), signal.SIGKILL)
     faults.clear("n2", "at_barrier")
+    wait_text(lab, f"{AT}/status")
+    lab.restart_daemon(HOME)  # if the job exits before its source's acknowledgement, only that daemon lets the host drop its journal
     assert outcome(lab) == (37, "away\n")
 
 
