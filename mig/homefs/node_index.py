@@ -254,8 +254,10 @@ class NodeIndex:
     def _close_some(self) -> None:
         """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
         idle = sorted((n.used, n.id, n) for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID)
-        # A thread would find another file under its descriptor's number. The new node is in the youngest quarter, which stays.
-        in_use = {number for thread in threading.enumerate() for number in list(self._in_use.get(thread.ident or 0, ()))}
+        # A stalled thread would find another file under its descriptor's number. Our own nodes are in the youngest quarter, which stays,
+        # unless open files leave few idle ones.
+        users = [t for t in threading.enumerate() if t is not threading.current_thread() or len(idle) < self._max_open // 2]
+        in_use = {number for thread in users for number in list(self._in_use.get(thread.ident or 0, ()))}
         for used, _, node in idle[: len(idle) * 3 // 4]:
             if node.id not in in_use and node.used == used:  # get() takes no lock, and each close lets other threads run
                 self._close(node)
