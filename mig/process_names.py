@@ -32,6 +32,8 @@ NAMES = {
 """Maps each helper's module to its command name, which the kernel limits to 15 bytes."""
 STANDBY = "mig-standby"
 """The name of a helper that waits for its next guest."""
+PLACEHOLDER = "mig-recover"
+"""The name of the process that holds a job's PID from ``mosctl recover`` until it is the job's deputy."""
 
 
 def apply(module: str) -> None:

@@ -76,8 +76,11 @@ class DeputyHandle:
         """Whether the originals of the guest's children still occupy their PIDs."""
         return not self._in_place.is_set() or self._originals is not None
 
-    async def convert(self, source: HomeSource) -> None:
-        """After the commit, convert the original into the deputy and kill its descendants. If that fails, the original stays frozen."""
+    async def convert(self, source: HomeSource, title: str | None = None) -> None:
+        """After the commit, convert the original into the deputy and kill its descendants. If that fails, the original stays frozen.
+
+        ``title``: see :class:`mig.messages.converter.Convert`.
+        """
         holds = source.carrier.mode != "full"
         served = _terminals_served(source.group.procs())
         try:
@@ -85,7 +88,7 @@ class DeputyHandle:
             await held_memory.keep_exit_writes(source)
             await robust_locks.disown(source.group.procs(), source.carrier)
             await self._keep_members(source)
-            deputy = await self._convert(source, holds)
+            deputy = await self._convert(source, holds, title)
             if self._originals is not None:
                 self._originals.forget_dead()
             self.holder = deputy.holder or 0
@@ -129,18 +132,18 @@ class DeputyHandle:
             socket.send_fds(link, [starter.DEPUTY], [program.fileno()])  # atomic: a packet
         self.adopt(Deputy(self.pid, link.dup(), -1))
 
-    async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
+    async def _convert(self, source: HomeSource, holds: bool, title: str | None) -> Deputy:
         """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""
         assert source.converter is not None
         what = self.pid, str(source.group.path), source.signals.left(self.pid)
         try:
-            return await source.converter.convert(*what, hold=holds)
+            return await source.converter.convert(*what, hold=holds, title=title)
         except DeputyError as e:
             if not e.rolled_back:
                 raise
             log.warning("%s; retrying with another converter", e)
         with Helper() as another:
-            return await another.convert(*what, hold=holds)
+            return await another.convert(*what, hold=holds, title=title)
 
     async def _keep_members(self, source: HomeSource) -> None:
         """Kill the original's descendants. If the memory of any is still to be sent, all stay frozen until then."""

@@ -113,6 +113,7 @@ def convert(
     on_step: Callable[[str], None] = nothing,
     journal: Callable[[Conversion], None] = nothing,
     reverse: tuple[str, str] | None = None,
+    title: str | None = None,
 ) -> Deputy:
     """Turn ``pid`` into its deputy. Blocks for a few milliseconds, plus the time to free its memory unless ``hold`` is set.
 
@@ -125,6 +126,7 @@ def convert(
         on_step: called with the name of each completed step; an exception from it rolls the conversion back.
         journal: called with the conversion before the first change and whenever there is more to undo.
         reverse: make it a reverse deputy instead; see :class:`mig.messages.converter.Convert`.
+        title: the deputy's name and arguments, separated by NUL; by default the process's own.
 
     Raises:
         DeputyError: the process is as before (running, stopped or, with ``freeze``, frozen), unless ``rolled_back`` is false.
@@ -134,7 +136,7 @@ def convert(
         job.seize()
         on_step("caught")
         thaw()
-        job.prepare(drop_signals, hold, on_hold, on_step)
+        job.prepare(drop_signals, hold, on_hold, on_step, title)
         job.exec()
     except BaseException as e:
         try:
@@ -208,10 +210,10 @@ class Conversion:
         for t in self.threads.values():
             t.park()
 
-    def prepare(self, drop: int, hold: bool, on_hold: Callable[[int], None], on_step: Callable[[str], None]) -> None:
+    def prepare(self, drop: int, hold: bool, on_hold: Callable[[int], None], on_step: Callable[[str], None], title: str | None) -> None:
         """Do the reversible steps: create the link, pass the binary, clear FD_CLOEXEC, start the memory holder, write the arguments."""
-        argv = procfs.cmdline(self.pid) or [os.fsencode(procfs.comm(self.pid))]
-        comm = os.fsencode(procfs.comm(self.pid))
+        comm, *argv = os.fsencode(title).split(b"\0") if title else (os.fsencode(procfs.comm(self.pid)), *procfs.cmdline(self.pid))
+        argv = argv or [comm]
         # A reverse deputy moves on with its guest, so it must be executed from home's files, by name.
         path, more = (os.fsencode(self._reverse[0]), [b"PIPES=" + self._reverse[1].encode()]) if self._reverse else (b"", [])
         more += [] if self._reverse else _family_marks(self.pid)

@@ -74,7 +74,7 @@ def serve(request: Convert | Repair) -> Deputy:
         return repair(pid, group.thaw, group.freeze)
     return convert(
         pid, thaw=group.thaw, freeze=group.freeze, drop_signals=request.drop, hold=request.hold, journal=Journal(pid),
-        reverse=request.reverse,
+        reverse=request.reverse, title=request.title,
     )  # fmt: skip
 
 

@@ -44,14 +44,14 @@ class Helper:
 
     async def convert(
         self, pid: int, cgroup_path: str, drop_signals: int = 0, *, hold: bool = False,
-        reverse: tuple[str, str] | None = None,
+        reverse: tuple[str, str] | None = None, title: str | None = None,
     ) -> Deputy:  # fmt: skip
         """Turn ``pid``, which is frozen in the cgroup, into its deputy. The cgroup is thawed, and frozen again on failure.
 
         If the converter dies or hangs, a second one repairs the process. Raises :class:`DeputyError`.
         """
         try:
-            return await self._ask(Convert(pid=pid, cgroup=cgroup_path, drop=drop_signals, hold=hold, reverse=reverse))
+            return await self._ask(Convert(pid=pid, cgroup=cgroup_path, drop=drop_signals, hold=hold, reverse=reverse, title=title))
         except (EOFError, TimeoutError, ConnectionError):
             # its tracees are parked, and stay so without it
             self._process.kill()

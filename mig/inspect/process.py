@@ -10,7 +10,7 @@ import os
 import stat
 import struct
 
-from mig import kernel_files, paths
+from mig import kernel_files, paths, process_names
 from mig.inspect import sockets
 from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
@@ -72,7 +72,7 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
         **{
             **vars(base),
             "bits": bits,
-            "role": _role(pid, exe),
+            "role": _role(pid, exe, base.comm),
             "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
             "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
             "exe": exe,
@@ -202,10 +202,12 @@ def _program(pid: int) -> tuple[str, int, int, bool]:
     return exe.removesuffix(" (deleted)"), ghost, bits, bool(s.st_mode & SET_ID)
 
 
-def _role(pid: int, exe: str) -> str:
+def _role(pid: int, exe: str, comm: str) -> str:
     """Return which of this project's processes ``pid`` is, or "". The command line decides, so ``vim omdiscd.toml`` does not match."""
     if os.path.basename(exe) == "deputy" and os.path.dirname(exe) == str(paths.libexec().resolve()):
         return "deputy"
+    if comm == process_names.PLACEHOLDER:
+        return "the placeholder of a job that is being restarted"
     argv = [os.fsdecode(a) for a in procfs.cmdline(pid)]
     if not argv:
         return ""

@@ -29,9 +29,9 @@ def high() -> None:
     _set(os.PRIO_PROCESS, 0, HIGH)
 
 
-def ordinary() -> None:
-    """Give this process and its future children normal priority."""
-    _set(os.PRIO_PROCESS, 0, ORDINARY)
+def ordinary(pid: int = 0) -> None:
+    """Give this process, or ``pid``, and its future children normal priority."""
+    _set(os.PRIO_PROCESS, pid, ORDINARY)
 
 
 def group_high(more: Iterable[int] = ()) -> None:

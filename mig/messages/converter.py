@@ -9,6 +9,9 @@ from __future__ import annotations
 from mig.messages.message import Message
 from mig.records import record
 
+MAX_TITLE = 4096
+"""Characters of :attr:`Convert.title` that fit a request, whichever they are."""
+
 
 @record(frozen=True, kw_only=True)
 class Converted(Message, by="the converter"):
@@ -44,6 +47,8 @@ class Convert(Message, op="convert", by="the agent", answered=(Converted, Failed
     """Whether the process's old memory is retained."""
     reverse: tuple[str, str] | None = None
     """For a reverse deputy: the path of its program as the process sees it, and the value of its ``PIPES``."""
+    title: str | None = None
+    """The deputy's name and arguments, separated by NUL, if they are not the process's own."""
 
 
 @record(frozen=True, kw_only=True)

@@ -17,7 +17,9 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
+from mig import process_names
 from mig.checkpoints import CUT_OFF
+from mig.kernel import libc, procfs
 from omtools.client import Client
 
 TRIES = 200
@@ -69,9 +71,7 @@ def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, 
     """
     tries = TRIES
     while True:
-        pid = os.fork()
-        if not pid:
-            _run_placeholder(ends, terminal)
+        pid = _fork_once(ends, terminal)
         tries -= 1
         if wanted in (pid, 0) or not tries:
             return pid
@@ -80,8 +80,23 @@ def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, 
         again()
 
 
-def _run_placeholder(ends: dict[int, int], terminal: int) -> NoReturn:
-    for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, *ends.values()}:
+def _fork_once(ends: dict[int, int], terminal: int) -> int:
+    """Fork a placeholder, and wait until it has set up the descriptors and the session that the deputy inherits."""
+    name, (eof, ready) = procfs.comm(os.getpid()), os.pipe()
+    libc.set_name(process_names.PLACEHOLDER)  # inherited, so that omdiscd never takes the child for the job
+    with open(eof, "rb") as until_ready:
+        try:
+            if not (pid := os.fork()):
+                _run_placeholder(ends, terminal, ready)
+        finally:
+            libc.set_name(name)
+            os.close(ready)
+        until_ready.read()
+    return pid
+
+
+def _run_placeholder(ends: dict[int, int], terminal: int, ready: int) -> NoReturn:
+    for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, ready, *ends.values()}:
         with contextlib.suppress(OSError):  # that of the listing
             os.close(fd)  # with our end of a pipe open here too, the job would never find it closed
     for fd in ends.values():
@@ -89,6 +104,7 @@ def _run_placeholder(ends: dict[int, int], terminal: int) -> NoReturn:
     if terminal >= 0:  # a pty created for the job becomes its controlling terminal
         os.setsid()
         fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
+    os.close(ready)
     with contextlib.suppress(BaseException):
         while True:
             signal.pause()

@@ -18,7 +18,7 @@ from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
-from mig.kernel import pidfd
+from mig.kernel import pidfd, priority
 from mig.model import ProcessId
 from omdiscd.events import Events
 from omdiscd.failover import restart_cgroups
@@ -107,6 +107,7 @@ async def start(kept: CheckpointDir, about: About, events: Events) -> None:
         )  # fmt: skip
         assert child.stdin is not None
         with contextlib.closing(child.stdin):  # the shell waits for EOF before it execs
+            priority.ordinary(child.pid)
             was = Placement.from_map(about.placement)
             # on a guard, the record comes from another machine and must not name a local cgroup
             if why := await restart_cgroups.place(child.pid, about.uid, Placement(limits=was.limits) if about.root else was):

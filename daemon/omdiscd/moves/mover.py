@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import binaries, installation, paths, standby, timeouts
+from mig import binaries, installation, paths, process_names, standby, timeouts
 from mig.cpu import features, programs
 from mig.cpu.features import Abilities
 from mig.economy import words
@@ -84,6 +84,11 @@ class Subject:
         if self.parent is not None:
             return procfs.inner(self.pid) if self.keeper else self.pid
         return self.link.state.pid if self.link and self.link.state else self.pid
+
+    def check_not_placeholder(self) -> None:
+        """Raise :class:`CannotMove` if the process only holds the PID of a job that is being recovered."""
+        if self.comm == process_names.PLACEHOLDER:
+            raise CannotMove(f"process {self.pid} is being restarted from a checkpoint; nothing was done", hint="retry when it runs")
 
 
 async def silent(step: str, text: str) -> None:
@@ -336,6 +341,7 @@ class Mover:
         Raises :class:`CannotMove` with every reason, :class:`MoveFailed` after a rollback, or :class:`OutcomeUnknown` if the move is in
         doubt.
         """
+        s.check_not_placeholder()
         if s.pid in self.active:
             raise CannotMove(
                 f"process {s.pid} ({s.comm}) is moving to {self.active[s.pid][0]} already", hint="wait for the current move to finish"

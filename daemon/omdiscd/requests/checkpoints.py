@@ -55,6 +55,7 @@ class CheckpointOperations:
     async def save(self, call: Call) -> c.Saved:
         """Checkpoint a process whose home is this node. A plain process is first moved into a local cell."""
         s = await self.subject(call, pid := call.read(c.Save).pid)
+        s.check_not_placeholder()
         if s.keeper is not None:
             raise BadInput(f"process {pid} ({s.comm}) is a guest of {s.home}: its checkpoints are taken there")
         if s.agent is None:

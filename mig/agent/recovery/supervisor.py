@@ -37,6 +37,7 @@ from mig.guard.client import clock
 from mig.guard.state import Guarded
 from mig.kernel import pidfd, procfs
 from mig.messages import orders
+from mig.messages.converter import MAX_TITLE
 from mig.migration.machine import Outcome
 from mig.migration.runner import Runner, as_error
 from mig.model import SaveResult
@@ -417,6 +418,7 @@ class Supervisor:
             self._guard.start(guarded, has_replica=True)
         self._require_lease()
         g.resume_as(f := state.facts)
+        title = "\0".join([f.comm, *self._checkpoints.kept.about().command])[:MAX_TITLE]
         self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
         g.update(uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
@@ -428,7 +430,7 @@ class Supervisor:
         try:
             result = await Runner(source, list(restart_source.PLAN)).run()
             if result.outcome is Outcome.ARRIVED:
-                await self._deputy.convert(source)
+                await self._deputy.convert(source, title)
             await source.settled(result.outcome)
         finally:
             await source.close()

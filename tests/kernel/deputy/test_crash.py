@@ -130,7 +130,7 @@ def test_death_right_after_the_exec_is_no_failure(start: Start) -> None:
         job = Conversion(t.pid, Journal(t.pid))
         job.seize()
         t.group.thaw()
-        job.prepare(0, False, lambda pid: None, lambda step: None)
+        job.prepare(0, False, lambda pid: None, lambda step: None, None)
         job.exec()
         os._exit(0)
     os.waitpid(child, 0)
