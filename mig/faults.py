@@ -23,6 +23,7 @@ class Fault(StrEnum):
     """The points at which a move can be made to fail. AFTER_COMMIT and all later ones are past the point of no return."""
 
     WITHIN_STEP = "within_step"  # source; see :func:`run_step`
+    BEFORE_ADOPTED = "before_adopted"  # the agent of a recovery, the checkpoint still untouched
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
     BEFORE_CONNECTED = "before_connected"  # pager, with its fd holders started, not yet reported to the keeper
     BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input

@@ -6,6 +6,7 @@
         about           the job's description (:class:`About`)
         in-order        present after a clean shutdown of this machine
         elsewhere       present if the job's guard has taken it over
+        restarting      present from omdiscd's decision to recover the job until that has succeeded or is refused
         undo/           the undo log (:mod:`mig.homefs.undo`)
         accesses/, copies/   the job's inputs and temporary files (:mod:`mig.checkpoints.files`)
         7/              a complete checkpoint; while it is being written, its name ends in ``.new``
@@ -21,11 +22,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import fcntl
 import hashlib
 import math
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -48,7 +50,7 @@ KEPT = 2
 """Default number of checkpoints to retain, so that the previous one can be used if the last is damaged."""
 ENDED = "ended "
 """Prefix of :attr:`CheckpointDir.elsewhere` for a job that has exited at its guard; the exit status follows."""
-_IN_ORDER, _MEMORY, _ELSEWHERE = "in-order", "memory", "elsewhere"
+_IN_ORDER, _MEMORY, _ELSEWHERE, _RESTARTING = "in-order", "memory", "elsewhere", "restarting"
 _CHUNK = 1 << 20
 
 
@@ -187,6 +189,28 @@ class CheckpointDir:
         durable.note(str(old.undo), number + 1)
         old.directory.rename(self.directory)
         return number + 1
+
+    @contextlib.contextmanager
+    def recovery_lock(self) -> Iterator[None]:
+        """Exclude other recoveries of the job, also after :meth:`adopt`. Raises ``BlockingIOError`` if one is in progress."""
+        fd = os.open(self.directory, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            yield
+        finally:
+            fcntl.flock(fd, fcntl.LOCK_UN)  # a forked helper may share the descriptor
+            os.close(fd)
+
+    @property
+    def is_restart_pending(self) -> bool:
+        """Whether omdiscd has begun a recovery that has neither succeeded nor been refused."""
+        return (self.directory / _RESTARTING).exists()
+
+    def record_restart(self) -> None:
+        (self.directory / _RESTARTING).touch()
+
+    def clear_restart(self) -> None:
+        (self.directory / _RESTARTING).unlink(missing_ok=True)
 
     def lost_power(self) -> bool:
         """Return whether this machine has rebooted without a clean shutdown since the job ran."""

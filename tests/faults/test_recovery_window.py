@@ -1,4 +1,4 @@
-"""The process that holds a job's PID during its recovery is not the job, and afterwards it stands for the job as its first deputy did."""
+"""What happens between the start of a job's recovery and its new deputy: orders for its PID, and the death of those who recover it."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import sys
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.faults.conftest import HOME, Job, events
+from tests.faults.conftest import HOME, Faults, Job, events
 from tests.guests.build import Guests
-from tests.support.faults.checkpointed_job import checkpoints
+from tests.support.faults.checkpointed_job import Expected, Surviving, checkpoints, expected
 from tests.support.faults.helpers import kill
+
+__all__ = ["expected"]  # a fixture
 
 pytestmark = pytest.mark.thorough
 
@@ -20,9 +22,9 @@ import os, signal, sys
 from omtools import mosctl_recover as recover
 fork = recover._fork_placeholder
 def fork_and_stop(*args):
-    pid = fork(*args)
+    forked = fork(*args)
     os.kill(os.getpid(), signal.SIGSTOP)
-    return pid
+    return forked
 recover._fork_placeholder = fork_and_stop
 recover.start(sys.argv[1]).wait()
 """
@@ -30,6 +32,12 @@ recover.start(sys.argv[1]).wait()
 
 def ps(lab: LabUnderTest, pid: int, columns: str) -> list[str]:
     return lab.run(HOME, ["ps", "-ww", "--no-headers", "-o", columns, str(pid)]).stdout.split()
+
+
+def saved_job(lab: LabUnderTest, programs: Guests) -> Job:
+    job = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2"))
+    job.until(lambda: lab.events(HOME, kind="checkpoint", pid=job.pid, outcome="saved"), "it is saved")
+    return job
 
 
 def test_the_placeholder_is_neither_moved_nor_saved(lab: LabUnderTest, job: Job) -> None:
@@ -55,10 +63,44 @@ def test_the_placeholder_is_neither_moved_nor_saved(lab: LabUnderTest, job: Job)
 
 def test_the_new_deputy_has_the_job_s_name_and_no_priority_of_omdiscd(lab: LabUnderTest, programs: Guests) -> None:
     """``pgrep JOB || JOB`` would start the job a second time."""
-    job = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2"))
-    job.until(lambda: lab.events(HOME, kind="checkpoint", pid=job.pid, outcome="saved"), "it is saved")
+    job = saved_job(lab, programs)
     name = ps(lab, job.pid, "comm,args")
     kill(lab, HOME, "mig.agent.main")
     job.until(lambda: events(lab, job, "recover"), "it is restarted")
     assert ps(lab, job.pid, "nice,comm,args") == ["0", *name]
     job.end()
+
+
+@pytest.mark.parametrize("point", ["before_adopted", "before_commit"])
+@pytest.mark.parametrize("victim", ["agent", "omdiscd"])
+def test_an_interrupted_recovery_is_completed(lab: LabUnderTest, programs: Guests, faults: Faults, victim: str, point: str) -> None:
+    job = saved_job(lab, programs)
+    faults.set(HOME, point, "hang")
+    kill(lab, HOME, "mig.agent.main")
+    faults.wait(HOME, point)
+    if victim == "agent":
+        kill(lab, HOME, "mig.agent.main")
+    else:
+        lab.restart_daemon(HOME)
+    faults.clear(HOME, point)
+    (job.pid,) = lab.wait_for(lambda: [g["pid"] for g in lab.guests(HOME) if g["state"] == "running" and g["nmigs"]], "it runs again")
+    job.goes_on()
+    job.check_lines()
+    job.end()
+    assert not checkpoints(lab)
+
+
+def test_the_output_of_a_recovered_job_outlives_omdiscd(lab: LabUnderTest, expected: Expected) -> None:
+    """It passes through ``mosctl recover``, which is omdiscd's child."""
+    job = Surviving(lab, "recovered-output", "-A", "1h", "-N", "n2")
+    pid = lab.wait_for(lambda: job.pid)
+    lab.wait_for(job.saved, "it is saved")
+    kill(lab, HOME, "mig.agent.main")
+    lab.wait_for(lambda: lab.events(HOME, kind="move", pid=pid, outcome="arrived", was="stored"), "it runs again")
+    parent = int(*ps(lab, pid, "ppid"))
+    lab.restart_daemon(HOME)
+    assert lab.alive(HOME, parent)
+    job.let_end()
+    lab.wait_for(lambda: not lab.alive(HOME, parent), "it ends")
+    assert job.files() == expected[1]
+    assert expected[0].splitlines()[-1] in lab.path(HOME, f"{job.directory}/mosrun-{pid}.out").read_text()

@@ -10,17 +10,20 @@ import contextlib
 import fcntl
 import os
 import signal
+import socket
 import sys
 import termios
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from mig import process_names
 from mig.checkpoints import CUT_OFF
+from mig.errors import MigError
 from mig.kernel import libc, procfs
-from omtools.client import Client
+from omtools.client import Client, Lost
 
 TRIES = 200
 """Attempts to fork with the job's PID, which a concurrent fork elsewhere may take first."""
@@ -42,14 +45,19 @@ class Restarted(NamedTuple):
 def start(name: str, *, force: bool = False) -> Restarted:
     """Restart the job of checkpoint ``name``. Raises :class:`MigError`."""
     with Client() as client:
-        job = client.call("recover", wait=WAIT_S, checkpoint=name, force=force)
+        request = partial(client.call, "recover", wait=WAIT_S, checkpoint=name, force=force)
+        job = request()
         if job.get("runs"):
             print(f"{job['comm']} ({job['pid']}) resumes where it was started", file=sys.stderr)
             return Restarted(0, [])
         ends, pumps, terminal = _ends(job["needs"])
-        pid = _fork_placeholder(lambda: client.call("recover", wait=WAIT_S, checkpoint=name, force=force), int(job["pid"]), ends, terminal)
+        pid, placeholder = _fork_placeholder(request, int(job["pid"]), ends, terminal)
         try:
-            client.call("recover", wait=WAIT_S, checkpoint=name, pid=pid, ends=ends, force=force)
+            with placeholder:
+                request(pid=pid, ends=ends)
+        except (MigError, Lost):  # the agent outlives omdiscd, and SIGKILL for a deputy would delete the job's checkpoints
+            if not _becomes_deputy(pid):
+                raise
         except BaseException:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
@@ -64,39 +72,39 @@ def start(name: str, *, force: bool = False) -> Restarted:
     return Restarted(pid, [p for p in pumps if not p.daemon])
 
 
-def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> int:
-    """Fork a placeholder process with PID ``wanted`` (0: any), and return its PID. ``again`` resets the next PID before each retry.
+def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
+    """Fork a placeholder process with PID ``wanted`` (0: any). Return its PID, and a socket at whose close it exits.
 
-    The last attempt takes any PID: the wanted one may be in use as the ID of a process group or session.
+    ``again`` resets the next PID before each retry. The last attempt takes any PID: the wanted one may be in use as the ID of a process
+    group or session.
     """
     tries = TRIES
     while True:
-        pid = _fork_once(ends, terminal)
+        pid, link = _fork_once(ends, terminal)
         tries -= 1
         if wanted in (pid, 0) or not tries:
-            return pid
-        os.kill(pid, signal.SIGKILL)
+            return pid, link
+        link.close()
         os.waitpid(pid, 0)
         again()
 
 
-def _fork_once(ends: dict[int, int], terminal: int) -> int:
+def _fork_once(ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
     """Fork a placeholder, and wait until it has set up the descriptors and the session that the deputy inherits."""
-    name, (eof, ready) = procfs.comm(os.getpid()), os.pipe()
+    name, (ours, theirs) = procfs.comm(os.getpid()), socket.socketpair()
     libc.set_name(process_names.PLACEHOLDER)  # inherited, so that omdiscd never takes the child for the job
-    with open(eof, "rb") as until_ready:
-        try:
-            if not (pid := os.fork()):
-                _run_placeholder(ends, terminal, ready)
-        finally:
-            libc.set_name(name)
-            os.close(ready)
-        until_ready.read()
-    return pid
+    try:
+        if not (pid := os.fork()):
+            _run_placeholder(ends, terminal, theirs)
+    finally:
+        libc.set_name(name)
+        theirs.close()
+    ours.recv(1)
+    return pid, ours
 
 
-def _run_placeholder(ends: dict[int, int], terminal: int, ready: int) -> NoReturn:
-    for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, ready, *ends.values()}:
+def _run_placeholder(ends: dict[int, int], terminal: int, parent: socket.socket) -> NoReturn:
+    for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, parent.fileno(), *ends.values()}:
         with contextlib.suppress(OSError):  # that of the listing
             os.close(fd)  # with our end of a pipe open here too, the job would never find it closed
     for fd in ends.values():
@@ -104,11 +112,19 @@ def _run_placeholder(ends: dict[int, int], terminal: int, ready: int) -> NoRetur
     if terminal >= 0:  # a pty created for the job becomes its controlling terminal
         os.setsid()
         fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
-    os.close(ready)
     with contextlib.suppress(BaseException):
-        while True:
-            signal.pause()
+        parent.shutdown(socket.SHUT_WR)
+        parent.recv(1)
     os._exit(1)
+
+
+def _becomes_deputy(pid: int) -> bool:
+    """Wait until a released placeholder has exited, or is the job's deputy because the agent had frozen it already."""
+    while not os.waitpid(pid, os.WNOHANG)[0]:
+        if procfs.comm(pid) != process_names.PLACEHOLDER:
+            return True
+        time.sleep(0.01)
+    return False
 
 
 def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.Thread], int]:

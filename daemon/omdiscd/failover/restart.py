@@ -20,16 +20,20 @@ from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
 from mig.kernel import pidfd, priority
 from mig.model import ProcessId
+from mig.tasks import Tasks
 from omdiscd.events import Events
 from omdiscd.failover import restart_cgroups
 
 log = logging.getLogger(__name__)
 
 _started: set[str] = set()
+_scheduled: set[str] = set()
 waiting: dict[str, str] = {}
 """The reason and remedy for each job that cannot restart here until someone decides, by checkpoint name."""
 SETTLED_S = 5.0
 """Seconds to wait after omdiscd starts, so that the nodes on which jobs can resume are known."""
+RETRIES = 3
+"""How often a restart is repeated that was interrupted, for example by a restart of omdiscd or the death of a helper."""
 
 
 async def after_reboot(events: Events) -> None:
@@ -46,6 +50,38 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
             await _start_when_permitted(kept, about, events)
     except Damaged as e:
         log.warning("%s", e)
+
+
+async def retry_interrupted(events: Events) -> None:
+    """Repeat the restarts that have ended without a result, until cancelled."""
+    retries: dict[int, int] = {}  # by inode, because a restart renames the directory
+    tasks = Tasks()
+    while True:
+        await asyncio.sleep(SETTLED_S)
+        before, retries = retries, {}
+        for kept in disk.everything():
+            with contextlib.suppress(OSError, Damaged):  # it is locked by a recovery, or has just been renamed by one
+                if not kept.is_restart_pending:
+                    continue
+                inode, about = kept.directory.stat().st_ino, kept.about()
+                retries[inode] = before.get(inode, 0)
+                if not _is_abandoned(kept, about):
+                    continue
+                retries[inode] += 1
+                if retries[inode] <= RETRIES:
+                    tasks.spawn(_start_when_permitted(kept, about, events))
+                else:
+                    kept.clear_restart()
+                    why = f"its restart has failed {RETRIES + 1} times; to try again: mosctl recover {kept.name}"
+                    events.add("recover", pid=about.pid, comm=about.comm, outcome="failed", reason=why)
+
+
+def _is_abandoned(kept: CheckpointDir, about: About) -> bool:
+    """Return whether nobody works on the job's restart."""
+    if kept.name in _scheduled or kept.elsewhere or not _restarts_by_itself(about):
+        return False
+    with kept.recovery_lock():
+        return not any(pidfd.still(ProcessId(p[0], p[1], about.boot)) for p in ((about.pid, about.start), about.agent) if p)
 
 
 def _restarts_by_itself(about: About) -> bool:
@@ -65,6 +101,21 @@ def _interrupted_jobs() -> Iterator[tuple[CheckpointDir, About]]:
 
 async def _start_when_permitted(kept: CheckpointDir, about: About, events: Events) -> None:
     """Restart a job as soon as that is permitted, unless its guard has taken it over."""
+    if kept.name in _scheduled:
+        return
+    _scheduled.add(kept.name)
+    try:
+        if not about.root:  # on a guard, home takes back a job that does not run
+            with contextlib.suppress(OSError):  # a full disk prevents only the retries
+                kept.record_restart()
+        if await _wait_for_permission(kept, about, events):
+            await start(kept, about, events)
+    finally:
+        _scheduled.discard(kept.name)
+
+
+async def _wait_for_permission(kept: CheckpointDir, about: About, events: Events) -> bool:
+    """Wait for the job's guard, and return whether the job may restart here."""
     reported = ""
     try:
         while (why := await failback.refused(kept, about)) is not None:
@@ -74,14 +125,15 @@ async def _start_when_permitted(kept: CheckpointDir, about: About, events: Event
             if why.final:
                 if not about.root:
                     kept.record_takeover("taken")
-                return
+                    kept.clear_restart()
+                return False
             waiting[kept.name] = "; ".join([*why.reasons, why.hint])
             await asyncio.sleep(SETTLED_S)
             if not kept.directory.exists():
-                return  # the checkpoint was recovered or dropped by hand
+                return False  # the checkpoint was recovered or dropped by hand
     finally:
         waiting.pop(kept.name, None)
-    await start(kept, about, events)
+    return True
 
 
 def output(kept: CheckpointDir, about: About, *, on_guard: bool) -> str:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import signal
 import time
+from collections.abc import AsyncIterator
 
-from mig import systemd, timeouts
+from mig import faults, systemd, timeouts
 from mig.agent import cgroups
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -28,7 +30,7 @@ from mig.agent.signals import SignalForwarder
 from mig.agent.stall_reason import Cause
 from mig.agent.termination.exit_report import ExitReport
 from mig.checkpoints import CUT_OFF, disk
-from mig.checkpoints.disk import ENDED
+from mig.checkpoints.disk import ENDED, CheckpointDir, Damaged
 from mig.checkpoints.lease import longest_s
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
@@ -390,7 +392,9 @@ class Supervisor:
         await g.until(lambda life: not life.is_busy)
         g.post(lc.MoveAdvanced(lc.Move.SETTLING))
         try:
-            taken = await self._revive(order)
+            old, _ = disk.find(order.checkpoint)
+            async with _exclusive(old):
+                taken = await self._revive(order, old)
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot be resumed: {e}")
             await g.event("recover", "failed", error=error.message, reason="; ".join(filter(None, [*error.reasons, error.hint])))
@@ -406,11 +410,18 @@ class Supervisor:
             await g.event("recover", "cut off", reason=CUT_OFF)
         await reply(orders.Moved(ok=True, result={"pid": g.pid, "to": g.node.name}))
 
-    async def _revive(self, order: orders.Revive) -> float:
+    async def _revive(self, order: orders.Revive, old: CheckpointDir) -> float:
         """Return the wall time at which the checkpoint was taken."""
         g = self._guest
-        await _wait_until_fenced(order.checkpoint)
-        state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
+        await _wait_until_fenced(old)
+        await faults.reach(faults.Fault.BEFORE_ADOPTED)
+        if not pidfd.still(g.who):
+            raise MoveFailed(f"{order.checkpoint} is not resumed: process {g.pid}, which was to become its deputy, has exited")
+        try:
+            state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
+        except (CannotMove, Damaged):
+            old.clear_restart()  # a retry would fail in the same way
+            raise
         for warning in state.warnings:
             self._exit_report.warn(warning, unreliable=state.unreliable)
         self._requests.enable_checkpoints()
@@ -436,6 +447,7 @@ class Supervisor:
             await source.close()
         if result.outcome is not Outcome.ARRIVED:
             raise as_error(result, f"{g.name} could not be restarted", g.node.name, left="saved")
+        self._checkpoints.kept.clear_restart()
         g.set_host(g.node)
         self._schedule_next()
         self._survive_shutdown()
@@ -453,9 +465,20 @@ def next_in(every: float, number: int, age: float, *, guarded: bool) -> float:
     return every if number > 1 else min(every, SECOND_S)
 
 
-async def _wait_until_fenced(checkpoint: str) -> None:
+@contextlib.asynccontextmanager
+async def _exclusive(kept: CheckpointDir) -> AsyncIterator[None]:
+    """Wait for another recovery of the job, which may have outlived its omdiscd, and exclude further ones."""
+    with contextlib.ExitStack() as stack:
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                stack.enter_context(kept.recovery_lock())
+                break
+            await asyncio.sleep(_SETTLE_S)
+        yield
+
+
+async def _wait_until_fenced(kept: CheckpointDir) -> None:
     """Wait until the last lease that the job's previous agent can have granted has expired (:mod:`mig.cell.lease`)."""
-    kept, _ = disk.find(checkpoint)
     silent = 0.0
     if kept.about().boot != pidfd.boot_id():
         silent = procfs.age_s(1)
