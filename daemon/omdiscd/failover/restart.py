@@ -9,9 +9,11 @@ import asyncio
 import contextlib
 import logging
 import os
+import subprocess
 import sys
 from collections.abc import Iterator
 
+from mig import eventloop
 from mig.agent.cgroups import Placement
 from mig.checkpoints import disk
 from mig.checkpoints.disk import About, CheckpointDir, Damaged
@@ -153,9 +155,9 @@ async def start(kept: CheckpointDir, about: About, events: Events) -> None:
     try:
         file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
         command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
-        child = await asyncio.create_subprocess_exec(
-            "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *command, user=about.uid, group=about.gid,
-            extra_groups=about.groups, cwd=os.path.dirname(file), stdin=asyncio.subprocess.PIPE, start_new_session=True,
+        child = subprocess.Popen(  # it must outlive omdiscd, and asyncio kills a child whose transport is collected
+            ["/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *command], user=about.uid, group=about.gid,
+            extra_groups=about.groups, cwd=os.path.dirname(file), stdin=subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
         assert child.stdin is not None
         with contextlib.closing(child.stdin):  # the shell waits for EOF before it execs
@@ -171,7 +173,8 @@ async def start(kept: CheckpointDir, about: About, events: Events) -> None:
         if child is None:
             _started.discard(kept.name)
     log.info("%s is restarted from its checkpoint %s; it writes to %s", what, kept.name, file)
-    status = await child.wait()
+    with open(os.pidfd_open(child.pid), "rb", buffering=0) as exited:
+        await eventloop.readable(exited.fileno())
     _started.discard(kept.name)
-    if status:
+    if status := child.wait():
         events.add("recover", pid=about.pid, comm=about.comm, outcome="ended", status=status, reason=f"its last output is in {file}")
