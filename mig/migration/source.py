@@ -378,11 +378,11 @@ class SourceBase:
         def read() -> tuple[list[Setting], list[images.Lock]]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
-            if self.at_home:
-                mapped_locks.check_at_home(self.targets, self._mapped)
             return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home), record_locks.read(self.targets)
 
-        return await asyncio.to_thread(read)
+        if not self.at_home:
+            return await asyncio.to_thread(read)
+        return (await all_of(asyncio.to_thread(read), asyncio.to_thread(mapped_locks.check_at_home, self.targets)))[0]
 
     async def _send_rest(self) -> None:
         """Send the plain connections, and the shared memory that has changed since its pre-copy."""

@@ -166,3 +166,19 @@ def test_a_lock_that_only_a_mapping_holds_prevents_the_move(lab: Any) -> None:
             s.do("libc.munmap(ctypes.c_void_p(at), 1)")
             s.move(to)
     lab.run("n1", "rm /dev/shm/kept", check=True)
+
+
+@pytest.mark.parametrize("kind", ["flock", "description"])
+@pytest.mark.thorough
+def test_a_second_descriptor_does_not_hide_the_lock_of_a_mapping(lab: Any, kind: str) -> None:
+    with servant(lab, 1000) as s:
+        s.do("import ctypes, fcntl, struct, tempfile; libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p")
+        s.do("second = tempfile.NamedTemporaryFile(dir='/dev/shm')")
+        s.move("n2")
+        for to in ("home", "n3"):
+            s.do(f"with open(second.name, 'r+') as f: {HOLD[kind].format('f')}; at = libc.mmap(None, 1, 1, 2, f.fileno(), None)")
+            r = lab.run("n1", ["migrate", str(s.pid), to], 1000)
+            assert r.returncode == 4 and f"it has closed {s.ask('second.name')}" in r.stderr, to
+            s.do("libc.munmap(ctypes.c_void_p(at), 1)")
+            s.move(to)
+        s.do("second.close()")

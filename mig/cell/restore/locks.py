@@ -35,8 +35,8 @@ class GuestDescriptor:
     number: int = 0
 
 
-def opened(held: Iterable[HeldLock], pids: Iterable[int]) -> list[GuestDescriptor]:
-    """Return the frozen guest's descriptors for the files that have these locks. Blocking."""
+def opened(held: Iterable[HeldLock], pids: Iterable[int], device: int) -> list[GuestDescriptor]:
+    """Return the frozen guest's descriptors for the files of ``device`` that have these locks. Blocking."""
     inodes = {_shown(h) for h in held}
     out = []
     for p in pids:
@@ -44,17 +44,22 @@ def opened(held: Iterable[HeldLock], pids: Iterable[int]) -> list[GuestDescripto
             inner = procfs.status(p).nspid[-1]
             for fd, d in procfs.descriptors(p).items():
                 with contextlib.suppress(OSError):
-                    if (ino := os.stat(f"/proc/{p}/fd/{fd}").st_ino) in inodes:
-                        out.append(GuestDescriptor(p, inner, fd, d.flags, ino, _number(p, fd)))
+                    st = os.stat(f"/proc/{p}/fd/{fd}")
+                    if st.st_dev == device and st.st_ino in inodes and not d.flags & os.O_PATH:
+                        out.append(GuestDescriptor(p, inner, fd, d.flags, st.st_ino, _number(p, fd)))
     return out
 
 
-async def into_images(img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pids: Collection[int]) -> None:
-    """Add the locks from home's table, which ``ask`` fetches, to the images. CRIU itself saw only locks on the cell's in-memory files."""
+async def into_images(img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pids: Collection[int], device: int) -> None:
+    """Add the locks from home's table, which ``ask`` fetches, to the images. CRIU itself saw only locks on the cell's in-memory files.
+
+    ``device`` is that of the mount of home's files. Raises ``MigError`` if only a mapping holds one of the locks.
+    """
     if held := await ask():
-        found = await asyncio.to_thread(opened, held, pids)
+        found = await asyncio.to_thread(opened, held, pids, device)
         held = await ask()
-        mapped_locks.check(pids, {_shown(h) for h in held} - {d.ino for d in found})
+        handles = {(d.ino, d.number) for d in found}
+        mapped_locks.check(pids, device, {_shown(h) for h in held if handles.isdisjoint([(_shown(h), h["fh"]), (_shown(h), 0)])})
         images.write_locks(img, [*images.locks(img), *of_guest(held, found)])
 
 

@@ -1,0 +1,84 @@
+"""A lock that only a mapping holds is told from the other locks on a mapped file."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from mig.errors import MigError
+from mig.migration import mapped_locks
+
+PRELUDE = """
+import ctypes, fcntl, os, struct, sys
+def new(name="data"): return os.open(name, os.O_RDWR | os.O_CREAT)
+def flock(fd): fcntl.flock(fd, fcntl.LOCK_SH); return fd
+def ofd(fd): fcntl.fcntl(fd, 37, struct.pack("hhqqq", fcntl.F_RDLCK, 0, 0, 0, 0)); return fd
+def keep(fd): assert ctypes.CDLL(None).mmap(None, 1, 1, 2, fd, None) != -1; os.close(fd)
+def by_child(fd):
+    if not (pid := os.fork()): flock(fd); os._exit(0)
+    is_container = os.stat("/proc/self/ns/pid").st_ino != 0xEFFFFFFC  # which hides the lock of a reaped process
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT * is_container); return fd
+def go_on_in_child():
+    if os.fork(): os.wait(); os._exit(0)
+"""
+Start = Callable[[str], int]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as where, contextlib.ExitStack() as stack:
+
+        def run(code: str) -> int:
+            command = [sys.executable, "-Sc", f"{PRELUDE}{code}\nprint(os.getpid(), flush=True); sys.stdin.read()"]
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=where))
+            assert process.stdout is not None
+            return int(process.stdout.readline())
+
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("tree", "other"),
+    [
+        ("keep(flock(new())); new()", ""),
+        ("keep(flock(new())); os.dup(flock(new()))", ""),
+        ("keep(flock(new())); os.unlink('data')", ""),
+        ("keep(flock(new())); go_on_in_child()", ""),
+        ("keep(by_child(new()))", ""),
+        ("keep(ofd(new()))", ""),
+        ("keep(ofd(new()))", "os.dup(ofd(new()))"),
+    ],
+)
+def test_a_lock_without_a_descriptor_is_refused(start: Start, tree: str, other: str) -> None:
+    start(other)
+    with pytest.raises(MigError, match=r"it has closed /dev/shm/\w+/data"):
+        mapped_locks.check_at_home([start(tree)])
+
+
+@pytest.mark.parametrize(
+    ("tree", "other"),
+    [
+        ("keep(os.dup(ofd(flock(new())))); ofd(flock(new()))", ""),
+        ("keep(new())", "ofd(flock(new())); ofd(new()); by_child(new())"),
+        ("keep(new())", "keep(flock(new()))"),
+        ("keep(new()); fd = flock(new()); go_on_in_child(); os.close(fd)", ""),
+        ("keep(new()); os.mkdir('hsperfdata_x'); keep(flock(new('hsperfdata_x/1')))", ""),
+    ],
+)
+def test_other_locks_are_no_obstacle(start: Start, tree: str, other: str) -> None:
+    start(other)
+    mapped_locks.check_at_home([start(tree)])
+
+
+def test_a_file_of_another_device_is_no_obstacle(start: Start) -> None:
+    pid = start("keep(new())")
+    file = os.stat(f"/proc/{pid}/cwd/data")
+    mapped_locks.check([pid], file.st_dev + 1, [file.st_ino])
+    with pytest.raises(MigError):
+        mapped_locks.check([pid], file.st_dev, [file.st_ino])
