@@ -97,14 +97,12 @@ class HomeLocks:
     @contextlib.contextmanager
     def _watching(self, records: list[LockTransfer], pid: int) -> Iterator[None]:
         """Add to :attr:`lost` if another process gets a part of the write locks among ``records`` while they pass to ``pid``."""
-        by_fd: dict[int, list[LockTransfer]] = {}
-        for p in records:
-            by_fd.setdefault(p.taker[1], []).append(p)
-        watches = [LockWatch(os.getpid(), same[0].fd, [p.lock for p in same], [pid]) for same in by_fd.values()]
+        ours = {p.taker: p.fd for p in records}
+        watch = LockWatch(os.getpid(), [(ours[p.taker], p.lock) for p in records], pid)
         try:
             yield
         finally:
-            self.lost += filter(None, [w.finish() for w in watches])
+            self.lost += watch.finish()
 
     def take_inside(self, pids: Iterable[int]) -> None:
         """Make each process take its POSIX locks itself, and retake its flocks so that it is listed as their owner.

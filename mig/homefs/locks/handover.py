@@ -118,7 +118,8 @@ class GuestLocks:
 
     def __init__(self, warn: Warn) -> None:
         self.warn = warn
-        self._watches: list[tuple[Key, LockWatch]] = []
+        self._watches: list[LockWatch] = []
+        self._watched: dict[Key, list[tuple[LockWatch, int, list[Lock]]]] = {}  # with the original's descriptor and locks
         self.lock = threading.RLock()
         self.originals: frozenset[int] = frozenset()
         """Processes at home whose record locks the guest's copy is promised."""
@@ -161,19 +162,34 @@ class GuestLocks:
             self.originals, self._has_begun = frozenset(pids), True
             self._ours |= self.originals
             self._old = list(_of_processes(pids)) if locked else []
-            self._watches = list(_watch_write_locks(pids)) if locked else []
-            if failure := next((watch.failure for _, watch in self._watches if watch.failure), ""):
+            for pid in pids if locked else ():
+                self._watch(pid)
+            if failure := next((watch.failure for watch in self._watches if watch.failure), ""):
                 self.warn(f"{failure}; run mosctl doctor there", unreliable=False)
+
+    def _watch(self, pid: int) -> None:
+        records = filelocks.records(pid)
+        self._watches.append(watch := LockWatch(pid, ((fd, lock) for fd, locks in records.items() for lock in locks), pid))
+        for fd, locks in records.items():
+            self._watched.setdefault(libc.identity(f"/proc/{pid}/fd/{fd}"), []).append((watch, fd, locks))
 
     def before_release(self, key: Key, start: int = 0, end: int = LAST) -> None:
         """End the watches on a range that the guest is about to unlock or downgrade.  The caller must hold :attr:`lock`."""
-        self._finish([(k, w) for k, w in self._watches if k == key and conflict(w.locks, sc.F_RDLCK, start, end)])
+        for watch, fd, locks in self._watched.get(key, ()):
+            if conflict(locks, sc.F_RDLCK, start, end):
+                self._finish(watch, [fd])
 
-    def _finish(self, watches: list[tuple[Key, LockWatch]]) -> None:
-        for entry in watches:
-            self._watches.remove(entry)
-            if breach := entry[1].finish():
-                self.warn(breach, unreliable=True)
+    def _finish(self, watch: LockWatch, fds: list[int] | None = None) -> None:
+        had_failed = bool(watch.failure)
+        for breach in watch.finish(fds):
+            self.warn(breach, unreliable=True)
+        if watch.failure and not had_failed:
+            self.warn(watch.failure, unreliable=False)
+
+    def _end_watches(self) -> None:
+        self._watched.clear()
+        while self._watches:
+            self._finish(self._watches.pop())
 
     def from_mount(self) -> None:
         """Begin a move from a host by recording the locks of the guest's mounts.
@@ -182,7 +198,7 @@ class GuestLocks:
         stored or its host died, and the locks recorded earlier are used.
         """
         with self.lock:
-            self._finish(self._watches[:])
+            self._end_watches()
             before, left = [replace(o, heir=None, promised=[]) for o in self._old if o.fd >= 0], self._left
             self._old, self._left, self.originals, self._has_begun = [], [], frozenset(), True
             for m in self._mounts:
@@ -261,7 +277,7 @@ class GuestLocks:
             return lost
 
     def _end(self) -> None:
-        self._finish(self._watches[:])
+        self._end_watches()
         _close(self._old)
         self._old, self.originals, self._has_begun, self._is_source_gone = [], frozenset(), False, False
 
@@ -365,12 +381,6 @@ def last(start: int, length: int) -> int:
 def held(fd: int) -> list[Lock]:
     """Return the record locks that the kernel lists for the description ``fd``."""
     return filelocks.held("self", fd).get("OFDLCK", [])
-
-
-def _watch_write_locks(pids: Iterable[int]) -> Iterator[tuple[Key, LockWatch]]:
-    for pid in pids:
-        for fd, locks in filelocks.records(pid).items():
-            yield libc.identity(f"/proc/{pid}/fd/{fd}"), LockWatch(pid, fd, locks, [pid])
 
 
 def _of_processes(pids: Iterable[int]) -> Iterator[OldLocks]:

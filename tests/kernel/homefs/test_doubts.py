@@ -83,6 +83,32 @@ def test_a_short_read_lock_during_the_handover_is_reported(asking: Home, intrude
     assert doubts(asking) == [(f"another process got a part of its write lock on {asking.here}/file during a move", True)] * intrudes
 
 
+MANY = """
+fds = [os.open(str(n), os.O_RDWR | os.O_CREAT) for n in range(70)]
+for fd in fds: fcntl.lockf(fd, fcntl.LOCK_EX)
+say("held"); sys.stdin.readline()
+"""
+
+
+@pytest.mark.parametrize("floods", [False, True])
+def test_many_locked_files_share_a_few_events(asking: Home, floods: bool) -> None:
+    """File 40 is the guest's no more, and 41, which has the same event, still is."""
+    original = asking.start(MANY)
+    assert original.line() == "held"
+    asking.ask("inherit", pids=[original.pid])
+    events = list(procfs.targets([asking.proc.pid])[asking.proc.pid].values()).count("anon_inode:[perf_event]")
+    guest = asking.host().start(MANY.replace("range(70)", "[40]"))
+    assert guest.line() == "held"
+    guest.end()
+    original.end()
+    one_ring = "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])\n"
+    asking.run(one_ring + f"for n in [40] * {2000 if floods else 1} + [41]: fcntl.lockf(open(str(n)), fcntl.LOCK_SH)")
+    asking.ask("arrived")
+    ((text, is_unreliable),) = doubts(asking)
+    assert events < 10 * os.sysconf("SC_NPROCESSORS_CONF")
+    assert ("cannot check" if floods else f"a part of its write lock on {asking.here}/41 ") in text and is_unreliable != floods
+
+
 def test_an_exit_can_wait_for_requests_that_no_process_waits_for(home: Home, host: Host) -> None:
     """Before Linux 6.16 these include the write-back of a mapping. Here it is the RELEASE that follows munmap(2)."""
     mapper = host.start("""
