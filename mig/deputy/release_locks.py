@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 F_GETLK, F_SETLK = 5, 6
 FLOCK = struct.Struct("hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
 POLL_S = 0.0002
+_PATIENCE_S, _MAX_PATIENCE_S = 0.0005, 0.5
+"""Seconds to wait for the file server before its table is fetched: for each lock of the process, and at most."""
 
 
 async def hand_over_all(pids: Collection[int], table: Callable[[], Awaitable[list[HeldLock]]]) -> None:
@@ -54,9 +56,11 @@ async def hand_over_all(pids: Collection[int], table: Callable[[], Awaitable[lis
 
 def _hand_over_process(pid: int, table: Callable[[], list[HeldLock]]) -> None:
     """Hand over all fcntl locks of one frozen process. Raises ``OSError``."""
+    held = records(pid)
+    wanted = _WantedLocks(table, min(_PATIENCE_S * sum(map(len, held.values())), _MAX_PATIENCE_S))
     with injecting(pid) as (thread, scratch):
-        for fd, locks in records(pid).items():
-            hand = _TracedHolder(OwnLocks(thread, scratch, fd), table)
+        for fd, locks in held.items():
+            hand = _TracedHolder(OwnLocks(thread, scratch, fd), wanted)
             for lock in locks:
                 _wait(hand_over(hand, lock))
 
@@ -85,21 +89,39 @@ class OwnLocks:
         return int(FLOCK.unpack(process_vm_readv(self._thread.tid, self._at, FLOCK.size))[0])
 
 
+class _WantedLocks:
+    """A cache of the guest's record locks. A range that it has unlocked is never promised again, so a stale copy only delays."""
+
+    def __init__(self, table: Callable[[], list[HeldLock]], patience_s: float) -> None:
+        self._table, self._patience_s = table, patience_s
+        self._rows: dict[tuple[int, int], list[HeldLock]] = {}
+        self._fetched_at = 0.0
+
+    def overlaps(self, file: tuple[int, int], start: int, end: int, since: float) -> bool:
+        """Return whether the guest may still have a part of this range, for which the caller has waited ``since`` a monotonic time."""
+        rows = self._rows.get(file, ())
+        if self._fetched_at and not any(r["start"] <= end and (not r["len"] or start < r["start"] + r["len"]) for r in rows):
+            return False
+        if time.monotonic() > max(since, self._fetched_at) + self._patience_s:
+            self._rows = {}
+            for r in self._table():
+                if r["kind"] != "flock":
+                    self._rows.setdefault((r["dev"], r["ino"]), []).append(r)
+            self._fetched_at = time.monotonic()
+        return True
+
+
 class _TracedHolder:
     """The :class:`mig.kernel.filelocks.LockHolder` through which a traced process hands its locks to the file server."""
 
-    def __init__(self, locks: OwnLocks, table: Callable[[], list[HeldLock]]) -> None:
-        self.reads, self.set, self._locks, self._table = locks.reads, locks.set, locks, table
+    def __init__(self, locks: OwnLocks, wanted: _WantedLocks) -> None:
+        self.reads, self.set, self._locks, self._wanted = locks.reads, locks.set, locks, wanted
         st = os.stat(locks.path)
-        self._file = st.st_dev, st.st_ino
+        self._file, self._since = (st.st_dev, st.st_ino), time.monotonic()
 
     def free(self, lock: Lock) -> bool:
         """Return whether the file server has yet to take this range. False also if the guest has unlocked it meanwhile."""
-        return self._locks.free(lock) and self._wanted(*lock[1:])
-
-    def _wanted(self, start: int, end: int) -> bool:
-        rows = (r for r in self._table() if r["kind"] != "flock" and (r["dev"], r["ino"]) == self._file)
-        return any(r["start"] <= end and (not r["len"] or start < r["start"] + r["len"]) for r in rows)
+        return self._locks.free(lock) and self._wanted.overlaps(self._file, lock[1], lock[2], self._since)
 
 
 def _wait(heir: Iterator[None]) -> None:

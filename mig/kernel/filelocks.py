@@ -77,7 +77,7 @@ def file_of(pid: int | str, fd: int) -> str:
 
 def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
     """Return (pid, file, is waiting) for each /proc/locks entry of this ``kind``, optionally for one file. The pid is -1 for OFD locks."""
-    lines = (line.split() for line in Path("/proc/locks").read_text().splitlines())
+    lines = (line.split() for line in Path("/proc/locks").read_text().splitlines() if file in line)
     rows = [(w[1] == "->", w[2:] if w[1] == "->" else w[1:]) for w in lines]
     return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind and file in ("", w[4])]
 

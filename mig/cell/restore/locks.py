@@ -44,9 +44,9 @@ def opened(held: Iterable[HeldLock], pids: Iterable[int], device: int) -> list[G
             inner = procfs.status(p).nspid[-1]
             for fd, d in procfs.descriptors(p).items():
                 with contextlib.suppress(OSError):
-                    st = os.stat(f"/proc/{p}/fd/{fd}")
-                    if st.st_dev == device and st.st_ino in inodes and not d.flags & os.O_PATH:
-                        out.append(GuestDescriptor(p, inner, fd, d.flags, st.st_ino, _number(p, fd)))
+                    dev, ino = libc.identity(f"/proc/{p}/fd/{fd}")
+                    if dev == device and ino in inodes and not d.flags & os.O_PATH:
+                        out.append(GuestDescriptor(p, inner, fd, d.flags, ino, _number(p, fd)))
     return out
 
 
@@ -81,10 +81,12 @@ def _number(pid: int, fd: int) -> int:
 
 def of_guest(held: Iterable[HeldLock], found: Collection[GuestDescriptor]) -> list[Lock]:
     """Convert the ``held`` locks to image entries, choosing for each a descriptor through which its owner can retake it."""
-    out = []
+    out, by_inode = [], dict[int, list[GuestDescriptor]]()
+    for o in found:
+        by_inode.setdefault(o.ino, []).append(o)
     for h in held:
         kind = sc.F_WRLCK if h["type"] == "write" else sc.F_RDLCK
-        of_file = [o for o in found if o.ino == _shown(h)]
+        of_file = by_inode.get(_shown(h), [])
         same = [o for o in of_file if o.number == h["fh"]]
         if h["kind"] == "posix":
             # any descriptor of the process will do that may take such a lock

@@ -116,3 +116,20 @@ def test_who_has_none_is_left_alone() -> None:
         raise AssertionError
 
     asyncio.run(release_locks.hand_over_all([os.getpid()], nobody_asks))
+
+
+def test_the_table_is_not_fetched_for_each_file(home: Home, group: cgroup.Cgroup) -> None:
+    original = home.start('for n in range(20): fcntl.lockf(os.open(str(n), os.O_RDWR | os.O_CREAT), 2)\nsay("held"); sys.stdin.readline()')
+    assert original.line() == "held"
+    group.add(original.pid)
+    group.freeze()
+    fetched = []
+
+    async def counted() -> list[HeldLock]:
+        fetched.append(await table(home))
+        return fetched[-1]
+
+    asyncio.run(release_locks.hand_over_all([original.pid], counted))
+    left = records(original.pid)
+    stop(original)
+    assert not left and len(fetched) == 1
