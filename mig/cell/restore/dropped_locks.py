@@ -40,11 +40,13 @@ def retake(dropped: Dropped) -> list[str]:
     """Make each frozen process take its locks, and return a sentence for each failure. CRIU must have detached."""
     lost = []
     for (pid, fd), locks in dropped.items():
+        who, file = "one of its processes", f"descriptor {fd}"  # if it has been killed
         try:
+            who, file = f"process {procfs.inner(pid)}", procfs.readlink(f"/proc/{pid}/fd/{fd}")
             with injecting(pid) as (thread, scratch):
                 own = OwnLocks(thread, scratch, fd)
                 for lock in locks:
                     own.set(lock)
         except (OSError, TraceeDied) as e:
-            lost.append(f"one of its processes lost the record locks of descriptor {fd} in a move ({e})")
+            lost.append(f"{who} lost its record locks on {file} in a move ({e})")
     return lost
