@@ -20,8 +20,7 @@ def read(pids: Collection[int]) -> list[Lock]:
             if "POSIX" in locks:
                 inner, file = procfs.inner(pid), libc.identity(f"/proc/{pid}/fd/{fd}")
                 for kind, start, end in locks["POSIX"]:  # a duplicate lists them again
-                    length = 0 if end == filelocks.LAST else end - start + 1
-                    found.setdefault((pid, file, start), Lock(FL_POSIX, kind, inner, fd, start, length))
+                    found.setdefault((pid, file, start), Lock(FL_POSIX, kind, inner, fd, start, filelocks.length(start, end)))
     return list(found.values())
 
 

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from mig import process_names, spawn, timeouts, wire
 from mig.deputy.remote_syscalls import injecting
-from mig.kernel.filelocks import F_UNLCK, LAST, Lock, hand_over, may_read, records
+from mig.kernel.filelocks import F_UNLCK, Lock, hand_over, length, may_read, records
 from mig.kernel.libc import process_vm_readv, process_vm_writev
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.messages.release_locks import AskTable, Table
@@ -83,8 +83,7 @@ class OwnLocks:
 
     def _call(self, command: int, lock: Lock) -> int:
         kind, start, end = lock
-        length = 0 if end == LAST else end - start + 1
-        process_vm_writev(self._thread.tid, self._at, FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+        process_vm_writev(self._thread.tid, self._at, FLOCK.pack(kind, os.SEEK_SET, start, length(start, end), 0))
         self._thread.syscall("fcntl", self._fd, command, self._at)
         return int(FLOCK.unpack(process_vm_readv(self._thread.tid, self._at, FLOCK.size))[0])
 

@@ -22,6 +22,16 @@ _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+\
 _WAITER = re.compile(r"-> (?:POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+(\S+) (\S+) (\d+) (\d+|EOF)$", re.M)
 
 
+def length(start: int, end: int) -> int:
+    """Return ``l_len`` of struct flock for an inclusive range; 0 means up to any end of file."""
+    return 0 if end >= LAST else end - start + 1
+
+
+def last(start: int, length: int) -> int:
+    """Return the last byte of a range given as in struct flock."""
+    return start + length - 1 if length else LAST
+
+
 def held(pid: int | str, fd: int) -> dict[str, list[Lock]]:
     """Return the locks in a descriptor's fdinfo by kind. Raises ``FileNotFoundError`` if the process or descriptor is gone.
 

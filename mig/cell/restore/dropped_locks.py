@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterable
 from mig.criu import images
 from mig.deputy.release_locks import OwnLocks
 from mig.deputy.remote_syscalls import injecting
-from mig.homefs.locks.handover import last
 from mig.kernel import filelocks, libc, procfs
-from mig.kernel.filelocks import Lock
+from mig.kernel.filelocks import Lock, last
 from mig.kernel.ptrace import TraceeDied
 
 Dropped = dict[tuple[int, int], list[Lock]]

@@ -67,7 +67,7 @@ class HomeLocks:
                 left.append(e)
                 continue
             rows.remove(row)
-            lock = (e.type, e.start, handover.last(e.start, e.length))
+            lock = (e.type, e.start, filelocks.last(e.start, e.length))
             self._transfers.append(LockTransfer(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
         try:
             check_handover((os.getpid(), p.fd, p.lock) for p in self._transfers if p.flag != FL_FLOCK)

@@ -26,7 +26,7 @@ from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.homefs.locks.ranges import WHOLE, conflict, without
 from mig.kernel import filelocks, libc
 from mig.kernel import syscalls as sc
-from mig.kernel.filelocks import LAST, Lock
+from mig.kernel.filelocks import LAST, Lock, last, length
 from mig.kernel.lock_watch import LockWatch
 
 FLOCK = {sc.F_RDLCK: fcntl.LOCK_SH, sc.F_WRLCK: fcntl.LOCK_EX, sc.F_UNLCK: fcntl.LOCK_UN}
@@ -366,16 +366,6 @@ def pass_record(lock: Lock, old: int, new: int) -> None:
     """Transfer a record lock from the description ``old`` to ``new``; see :func:`mig.kernel.filelocks.hand_over`."""
     both = filelocks.may_read("self", old) and filelocks.may_read("self", new)
     filelocks.pass_on(lock, lambda k: take(old, *k), lambda k: take(new, *k), reads=both)
-
-
-def length(start: int, end: int) -> int:
-    """Return ``l_len`` of struct flock for an inclusive range; 0 means up to any end of file."""
-    return 0 if end >= LAST else end - start + 1
-
-
-def last(start: int, length: int) -> int:
-    """Return the last byte of a range given as in struct flock."""
-    return start + length - 1 if length else LAST
 
 
 def held(fd: int) -> list[Lock]:

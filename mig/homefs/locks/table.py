@@ -21,12 +21,13 @@ from mig.homefs import threads
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.flock import Flocks
-from mig.homefs.locks.handover import GuestLocks, Holder, OldLocks, length
+from mig.homefs.locks.handover import GuestLocks, Holder, OldLocks
 from mig.homefs.locks.posix import LockRequest, RecordLocks
 from mig.homefs.locks.ranges import WHOSE
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
 from mig.kernel import syscalls as sc
+from mig.kernel.filelocks import length
 from mig.model import HeldLock
 
 CLOSING_S = 0.1
