@@ -192,7 +192,7 @@ class Channel:
         if not renames.are_pending:
             return answer()
         path = o.nodes.known_path(node)
-        if not uid and not (self._guest.privileged and o.databases.is_restored and not renames.passes_through(path)):
+        if not uid and not (self._guest.privileged and o.arrival.is_restored and not renames.passes_through(path)):
             return answer()
         renames.after_if_unrelated(node, path, answer) if locked else renames.after(answer)
 

@@ -16,6 +16,7 @@ from functools import partial
 
 from mig.homefs import directories, ioctls, threads
 from mig.homefs import protocol as p
+from mig.homefs.arrival import Arrival
 from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.mappings import SharedMappings
@@ -65,7 +66,8 @@ class Operations(NameOperations):
         self.handles, self.locks, self._mapped = handles, locks, mapped
         self._sharing, self._invalidate, self._is_cached = sharing, drop, kept
         self._ahead: dict[int, Version | None] = {}
-        self.databases = Databases(origins, warn)
+        self.arrival = Arrival()
+        self.databases = Databases(origins, self.arrival, warn)
         self.warn = warn  # tells the guest's user
         self._has_warned = False
         self.keeper_answers = False  # about callers: mig.homefs.callers
@@ -283,8 +285,8 @@ class Operations(NameOperations):
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
-        opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
-        if self.databases.is_leaving_home(r.uid):
+        opened.is_renumbered = self.arrival.is_restoring(r.uid) and self.arrival.is_renumbered
+        if self.arrival.is_leaving_home(r.uid):
             self._check_number(node, fd, flags)
         handle = self.handles.add(opened, p.ORDERED_HANDLE * node.is_on_nfs)
         if size > node.host_size:
@@ -382,7 +384,7 @@ class Operations(NameOperations):
 
     def flush(self, r: Request) -> bytes:
         fh, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
-        self.locks.flush(r.node, fh, owner, is_crius=self.databases.is_surely_restoring(r.uid))
+        self.locks.flush(r.node, fh, owner, is_crius=self.arrival.is_surely_restoring(r.uid))
         if (f := self.handles.files.get(fh)) is not None and f.flags & os.O_ACCMODE:
             self._write_to_server(f)
             self._mapped.unwritten.report(f.key)

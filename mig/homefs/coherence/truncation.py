@@ -32,7 +32,7 @@ class TruncationLayer:
         node = self._o.nodes.by_id.get(r.node)
         if node is None or not node.has_shrunk or not isinstance(reply, bytes) or not p.U32.unpack_from(r.body)[0] & p.GETATTR_FH:
             return reply
-        if not self._o.keeper_answers or self._o.databases.is_restoring(r.uid):
+        if not self._o.keeper_answers or self._o.arrival.is_restoring(r.uid):
             return reply
         return Deferred(partial(self._after_query, node, r.pid), reply)
 

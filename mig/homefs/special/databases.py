@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable
 
 from mig.homefs import protocol as p
+from mig.homefs.arrival import Arrival
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.node import Node
@@ -27,44 +28,28 @@ Origins = dict[Key, tuple[int, str]]
 class Databases:
     """The detector of reopened SQLite databases on one mount.  All mounts of a guest share ``origins``; ``warn`` tells its user."""
 
-    def __init__(self, origins: Origins, warn: Callable[[str], None]) -> None:
-        self._origins, self._warn = origins, warn
-        self._device, self.renumbered, self._from_home = _UNKNOWN, False, False
+    def __init__(self, origins: Origins, arrival: Arrival, warn: Callable[[str], None]) -> None:
+        self._origins, self._arrival, self._warn = origins, arrival, warn
         self._restored: dict[Key, int] = {}  # the origin of each file that the guest has brought along
         self._recorded: set[Key] = set()
-        self._is_running = False
-        self.is_restored = False
-        """Whether root's opens are the guest's own from now on.  Only the keeper of a guest that may run as root says so."""
 
-    def is_restoring(self, uid: int) -> bool:
-        """Return whether an open by ``uid`` is CRIU's."""
-        return uid == 0 and not self.is_restored
-
-    def is_surely_restoring(self, uid: int) -> bool:
-        """Like :meth:`is_restoring`, but false under an older keeper, which never reports the end of the restore."""
-        return self._device != _UNKNOWN and self.is_restoring(uid)
-
-    def is_leaving_home(self, uid: int) -> bool:
-        """Return whether an open by ``uid`` is CRIU's, for a guest that has had the file open at home."""
-        return self._from_home and not self._is_running and self.is_restoring(uid)
-
-    def arrive(self, device: int, *, renumbered: bool, from_home: bool) -> None:
-        """Note this mount's device number (0 from an older keeper), whether the guest had another, and whether that was home's."""
-        self._device, self.renumbered, self._from_home = device or _UNKNOWN, renumbered, from_home
+    @property
+    def _device(self) -> int:
+        return self._arrival.device or _UNKNOWN
 
     def salt(self, node: Node, fd: int, flags: int, uid: int) -> int:
         """Return the value to XOR into the lock owners of a file that ``uid`` has just opened, usually 0."""
         if not _may_be_connection(flags):
             return 0
-        if self.is_restoring(uid):
-            if not (self._is_running and node.handles > 1):  # else it is CRIU that dumps a file of the guest
-                self._restored.setdefault(node.key, self._origins.get(node.key, (_HOME if self._from_home else _UNKNOWN, ""))[0])
+        if self._arrival.is_restoring(uid):
+            if not (self._arrival.is_running and node.handles > 1):  # else it is CRIU that dumps a file of the guest
+                self._restored.setdefault(node.key, self._origins.get(node.key, (_HOME if self._arrival.is_from_home else _UNKNOWN, ""))[0])
             return 0
-        self._is_running = True
+        self._arrival.is_running = True
         origin = self._restored.get(node.key)
-        if origin is None or (origin == self._device and not self.renumbered) or not _is_database(node.name, fd):
+        if origin is None or (origin == self._device and not self._arrival.is_renumbered) or not _is_database(node.name, fd):
             return 0
-        if origin != _UNKNOWN or self.renumbered:
+        if origin != _UNKNOWN or self._arrival.is_renumbered:
             return _SALT
         if node.handles > 1:  # the file server was restarted, and no longer knows
             what = f"it has opened the SQLite database {procfs.readlink(f'/proc/self/fd/{fd}')} beside a connection from before its restart"

@@ -239,8 +239,10 @@ class SharedPositions:
         first, second = ioctls.ARGUMENTS.unpack_from(r.body, ioctls.IN.size)
         if command == ioctls.HELLO:
             self._o.keeper_answers = True
-            self._o.databases.arrive(second, renumbered=bool(first & ioctls.RENUMBERED), from_home=bool(first & ioctls.FROM_HOME))
-            self._o.databases.is_restored = bool(first & ioctls.RESTORED)
+            arrival = self._o.arrival
+            arrival.device, arrival.is_renumbered = second, bool(first & ioctls.RENUMBERED)
+            arrival.is_from_home = bool(first & ioctls.FROM_HOME)
+            arrival.is_restored = bool(first & ioctls.RESTORED)
             first = len(self._descriptions)
         elif command == ioctls.SHARE:
             if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:

@@ -40,7 +40,7 @@ class PidFileLayer:
 
     def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply, node = inner(r), self._o.nodes.get(r.node)
-        if not is_pid_file(node.name) or not self._o.keeper_answers or self._o.databases.is_restoring(r.uid):
+        if not is_pid_file(node.name) or not self._o.keeper_answers or self._o.arrival.is_restoring(r.uid):
             return reply
         begin, opened = (reply.begin, reply.reply) if isinstance(reply, Deferred) else (self._o.in_order, reply)
         if not isinstance(opened, bytes) or (pid := self._pid_in(p.U64.unpack_from(opened)[0])) in (0, self._last):

@@ -41,7 +41,7 @@ class ProcLinkLayer:
         if (found := _TARGET.fullmatch(os.path.normpath(os.path.join(directory, target)))) is None:
             return target
         self.is_any_cached = True
-        if not self._o.keeper_answers or self._o.databases.is_restoring(r.uid):
+        if not self._o.keeper_answers or self._o.arrival.is_restoring(r.uid):
             return target
         what, pid = LINKS_TO_PROC if found[1] else LINKS_TO_ROOT, int(found[2] or 0)
 
