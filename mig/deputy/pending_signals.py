@@ -18,12 +18,14 @@ from mig.deputy import link
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv, process_vm_writev
-from mig.kernel.ptrace import STOP_SIGNALS, InjectedError, stopped
+from mig.kernel.ptrace import ALL_SIGNALS, STOP_SIGNALS, InjectedError, Tracee, stopped
 
 log = logging.getLogger(__name__)
 
 _SIGINFO = struct.Struct("=iii4xiIQ96x")
 """``siginfo_t``: si_signo, si_errno, si_code, si_pid, si_uid and si_value."""
+_MOST = 1 << 16
+"""The most signals that one pass takes from a process."""
 _UNCAUGHT = (signal.SIGKILL, signal.SIGSTOP)
 _CONT, _STOPS = 1 << (signal.SIGCONT - 1), sum(1 << (sig - 1) for sig in STOP_SIGNALS)
 
@@ -38,16 +40,40 @@ def take(pid: int, masks: Iterable[int]) -> list[link.Signal]:
     taken = []
     with injecting(pid) as (thread, scratch):
         for mask in masks:
-            process_vm_writev(pid, scratch, struct.pack("=Q16x", mask))  # and a timeout of zero
-            try:
-                thread.syscall("rt_sigtimedwait", scratch, scratch + 24, scratch + 8, 8)
-            except InjectedError as e:
-                if e.errno == errno.EAGAIN:
-                    break
-                raise
-            sig, error, code, sender, uid, value = _SIGINFO.unpack(process_vm_readv(pid, scratch + 24, _SIGINFO.size))
-            taken.append(link.Signal(sig, code, sender, uid, value, error))
+            if (s := _take_one(thread, scratch, mask)) is None:
+                break
+            taken.append(s)
     return taken
+
+
+def take_sent(pid: int) -> list[link.Signal]:
+    """Take the signals that processes have sent, and discard the others.
+
+    Taking a timer's signal restarts the timer. When it comes a second time, all earlier signals of its number have been taken.
+    """
+    sent: list[link.Signal] = []
+    mask, seen = ALL_SIGNALS, set()
+    with injecting(pid) as (thread, scratch):
+        while len(sent) < _MOST and (s := _take_one(thread, scratch, mask)) is not None:
+            if s.code in link.FROM_A_PROCESS:
+                sent.append(s)
+            elif (source := (s.sig, s.code, s.pid)) in seen:  # for a POSIX timer, si_pid is its ID
+                mask &= ~(1 << (s.sig - 1))
+            else:
+                seen.add(source)
+    return sent
+
+
+def _take_one(thread: Tracee, scratch: int, mask: int) -> link.Signal | None:
+    process_vm_writev(thread.tid, scratch, struct.pack("=Q16x", mask))  # and a timeout of zero
+    try:
+        thread.syscall("rt_sigtimedwait", scratch, scratch + 24, scratch + 8, 8)
+    except InjectedError as e:
+        if e.errno == errno.EAGAIN:
+            return None
+        raise
+    sig, error, code, sender, uid, value = _SIGINFO.unpack(process_vm_readv(thread.tid, scratch + 24, _SIGINFO.size))
+    return link.Signal(sig, code, sender, uid, value, error)
 
 
 def _give_back(pid: int, signals: list[link.Signal]) -> None:

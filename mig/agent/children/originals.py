@@ -15,15 +15,12 @@ from pathlib import Path
 
 from mig import losses
 from mig.agent.deputy_link import as_sent
-from mig.deputy import link, pending_signals
+from mig.deputy import pending_signals
 from mig.kernel import procfs
 from mig.kernel.ptrace import ALL_SIGNALS, TraceeDied, stopped
 from mig.messages.children import ChildSignal
 
 log = logging.getLogger(__name__)
-
-_MOST = 1 << 16
-"""The most signals that one pass takes from a process."""
 
 
 class Originals:
@@ -80,6 +77,6 @@ class Originals:
             return [ChildSignal(pid=pid, sig=sig)] if sig else []
         if not (pending := procfs.status(pid).shd_pending):
             return []
-        taken = [as_sent(s, pid) for s in pending_signals.take(pid, [ALL_SIGNALS] * _MOST) if s.code in link.FROM_A_PROCESS]
+        taken = [as_sent(s, pid) for s in pending_signals.take_sent(pid)]
         stops = [ChildSignal(pid=pid, sig=int(signal.SIGSTOP))] if pending >> (signal.SIGSTOP - 1) & 1 else []  # it has taken effect
         return stops + [ChildSignal(pid=pid, sig=s.sig, sender=s.pid, origin=s.origin) for s in taken]
