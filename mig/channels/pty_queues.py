@@ -30,14 +30,21 @@ def flag(master: int, request: int) -> bool:
     return bool(struct.unpack("i", fcntl.ioctl(master, request, bytes(4)))[0])
 
 
-def take(master: int, *, has_slave: bool) -> tuple[bytes, bytes]:
+def is_hung_up(master: int) -> bool:
+    """Return whether the slave has been open, and is closed now."""
+    poll = select.poll()
+    poll.register(master, select.POLLHUP)
+    return bool(poll.poll(0))
+
+
+def take(master: int) -> tuple[bytes, bytes]:
     """Remove and return all unread data, as (to the slave, to the master).
 
     In canonical mode the first is encoded as it would be typed: an EOF is a VEOF character, and a literal one is preceded by VLNEXT.
-    ``has_slave`` says whether any process has the slave open.
+    This opens and closes the slave, so a master whose slave was never open is hung up afterwards.
     """
     with _without_packets(master):
-        return _to_slave(master) if has_slave else b"", _to_master(master)
+        return b"" if flag(master, TIOCGPTLCK) else _to_slave(master), _to_master(master)
 
 
 def put_back(master: int, to_slave: bytes, to_master: bytes) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from mig.channels import pty_queues
 from mig.criu import images, layout
+from mig.criu.log import CriuError
 from mig.kernel import libc, procfs
 from mig.kernel.tty_devices import DEV_PTMX, DEV_TTY, pts_index
 
@@ -58,11 +59,13 @@ class Terminals:
         return sorted({*self._apart, *elsewhere})
 
     def take_unread(self) -> None:
-        """Remove and save the unread data on both sides of each pty whose master is in the tree."""
+        """Remove and save the unread data on both sides of each pty whose master is in the tree. Raises :class:`CriuError`."""
         for n, (pid, fd) in self._masters.items():
             master = libc.pidfd_getfd(pid, fd)
             try:
-                self._unread[n] = pty_queues.take(master, has_slave=n in self._slaves)
+                if n not in self._slaves and _is_unopened(master):
+                    raise CriuError(f"it has created the terminal /dev/pts/{n} and has not opened it yet; try again when it has")
+                self._unread[n] = pty_queues.take(master)
             finally:
                 os.close(master)
 
@@ -88,3 +91,8 @@ class Terminals:
         if entries:
             magic = struct.pack("<II", layout.magic("IMG_COMMON"), layout.magic("TTY_DATA"))
             images.write_entries(Path(img_dir, "tty-data.img"), magic, entries)
+
+
+def _is_unopened(master: int) -> bool:
+    """Return whether a slave that no descriptor names awaits its first open. A controlling terminal may be open as ``/dev/tty``."""
+    return not (pty_queues.flag(master, pty_queues.TIOCGPTLCK) or pty_queues.is_hung_up(master) or os.tcgetpgrp(master))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import GUESTS, PYTHON, USERS, file_text, migrate, wait_text
+from tests.support.lab.helpers import GUESTS, PYTHON, USERS, file_text, migrate, servant, wait_text
 from tests.support.waiting import first
 
 AT = "/var/tmp/served"
@@ -112,3 +112,18 @@ def test_a_tmux_server_whose_client_is_gone(lab: Any, uid: int) -> None:
         lab.wait_for(lambda: not lab.alive("n1", server), what="the end of a server without sessions")
     finally:
         lab.signal("n1", server, 9)
+
+
+@pytest.mark.thorough
+def test_a_terminal_whose_slave_is_not_open(lab: Any) -> None:
+    """It keeps its owner and its input. One that was never opened cannot be read without a hangup that its master would take for EOF."""
+    with servant(lab, uid=1000) as s:
+        s.do("import ctypes, select; m = os.open('/dev/ptmx', os.O_RDWR | os.O_NOCTTY); libc = ctypes.CDLL(None); libc.unlockpt(m)")
+        s.do("libc.ptsname.restype = ctypes.c_char_p; name = libc.ptsname(m)")
+        said = lab.run("n1", ["migrate", str(s.pid), "n2"])
+        assert s.ask("select.select([m], [], [], 0)[0]") == []
+        assert "has not opened it yet" in said.stderr
+        s.do("os.close(os.open(name, os.O_RDWR | os.O_NOCTTY)); os.write(m, b'early\\n')")
+        for to in ("n2", "home"):
+            s.move(to)
+        assert s.ask("os.read(os.open(name, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK), 99).decode()") == "early\n"

@@ -98,7 +98,7 @@ def restore(
         unlinked.to_cell(f"/proc/self/fd/{spec.img_fd}")
     connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
-        terminals.make()
+        terminals.make(spec.facts.uid)
         if sandbox is not None:
             sandbox.lead(f"/proc/self/fd/{spec.img_fd}", lambda index: f"{FILES}{TOOLBOX}/{given_name(index)}")
         dismissed = False

@@ -37,8 +37,8 @@ class Terminals:
     def __exit__(self, kind: type[BaseException] | None, e: BaseException | None, trace: TracebackType | None) -> None:
         self._close()
 
-    def make(self) -> None:
-        """Create the ptys and patch the images to refer to them. Raises :class:`mig.errors.MigError` or ``OSError``."""
+    def make(self, uid: int) -> None:
+        """Create the ptys for user ``uid`` and patch the images to refer to them. Raises :class:`mig.errors.MigError` or ``OSError``."""
         image = Images(self._dir)
         found = image.look()
         if not (found.pairs or found.dead or found.others or found.aliases):
@@ -46,6 +46,7 @@ class Terminals:
         self._pairs = found.pairs
         for n in sorted(self._pairs):
             self._masters[n] = open_numbered("", n)
+            os.chown(f"/dev/pts/{n}", uid, -1)  # CRIU restores the owner only of a slave that is open
             fcntl.fcntl(self._masters[n], fcntl.F_SETFL, self._pairs[n].flags)
         if found.dead:
             self._dead, number = open_any()

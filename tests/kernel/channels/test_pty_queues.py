@@ -36,6 +36,6 @@ def test_all_that_was_written_is_taken(by_lines: bool) -> None:
     for n in range(ROUNDS):
         line = b"line %d\n" % n
         os.write(master, line)
-        assert pty_queues.take(master, has_slave=True) == (line, b"")
+        assert pty_queues.take(master) == (line, b"")
     os.close(master)
     os.close(slave)
