@@ -134,7 +134,8 @@ def test_steps_move_before_they_are_old_enough_for_their_age_to_tell(own_lab: An
     lab = own_lab("--cpus", "0.5", "--set", "min_age_s=6", "--set", "move_cpu_s=0.1", nodes=2)
     # A move resets the CPU clock, and must not make the step longer.
     step = "from time import process_time as t\ns = t()\nwhile s < 0.8: a = t(); sum(range(99999)); s += max(0, t() - a)"
-    lab.spawn("n1", ["mosrun", "sh", "-c", f"seq 999 | xargs -P5 -n1 python3 -S -c '{step}'"], 1000)
+    # With the same first argument, the steps after the first move would be placed at their exec, and no young one would have to move.
+    lab.spawn("n1", ["mosrun", "sh", "-c", f"seq 999 | xargs -P5 -I@ python3 -Xstep=@ -S -c '{step}'"], 1000)
 
     def young() -> list[dict[str, Any]]:
         return [e for e in lab.events("n1", kind="move", outcome="arrived") if re.search(r"with 0\.[5-9] s of CPU left", e["reason"])]
