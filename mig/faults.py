@@ -47,6 +47,8 @@ class Fault(StrEnum):
     BEFORE_REVERSE_DEPUTY = "before_reverse_deputy"  # source of a split, the originals of the part's descendants are killed
     BEFORE_PLACED = "before_placed"  # pager, all memory received but not all mapped; the source does not know yet
     MID_POSTCOPY = "mid_postcopy"  # pager (destination) or page source, half of the memory after the resume
+    BEFORE_EXIT = "before_exit"  # keeper, home has the exited guest's output, but not its status
+    AFTER_EXIT = "after_exit"  # keeper, the guest's exit or loss is sent
 
 
 class InjectedFault(Exception):

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from mig import timeouts, wire
 from mig.cell import wall_clock
 from mig.criu.opened_paths import opened, sockets
+from mig.faults import Fault, reach
 from mig.kernel import clocks
 from mig.kernel.ready import readable
 from mig.messages.children import Processes
@@ -75,16 +76,24 @@ class AgentLink:
             log.warning("cannot send %s to the home agent: %s", m.op, e)
             return
         if isinstance(m, (Exit, Lost)):
+            await reach(Fault.AFTER_EXIT)
             with contextlib.suppress(TimeoutError):
                 await wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
 
     async def ask(self, question: Message, answer: type[M]) -> M:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""
+        return await self._ask(question, answer, timeouts.AGENT())
+
+    async def sync(self) -> None:
+        """Wait, without a timeout, until the agent has read all earlier messages. Another task must be running :meth:`receive`."""
+        await self._ask(AskClocks(), Clocks, None)  # agents of all versions answer this
+
+    async def _ask(self, question: Message, answer: type[M], timeout: float | None) -> M:
         f: asyncio.Future[wire.Map] = asyncio.get_running_loop().create_future()
         self._answers[answer.op] = f
         await self.tell(question)
         try:
-            return answer.from_map(await wait_for(f, timeouts.AGENT()))
+            return answer.from_map(await wait_for(f, timeout))
         finally:
             self._answers.pop(answer.op, None)
 

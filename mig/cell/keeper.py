@@ -79,7 +79,7 @@ class Keeper(RunningKeeper):
                     log.exception("handling the home agent's message %s failed", m.get("op"))
                     self._report_error(e)
         except (EOFError, OSError) as e:
-            if self.over.is_set() or self.holding:
+            if self.over.is_set() or self.holding or self._has_exited:
                 self.over.set()
                 return
             # without its home agent the guest has no files, terminal or exit status any more
@@ -151,7 +151,6 @@ class Keeper(RunningKeeper):
                     self.host_cgroups.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
-                self._has_new_pong.set()
                 self._tasks.spawn(self._report_skew(wall_clock.skew(pong.realtime, pong.sent, lease.clock)))
                 self._check_parent(pong.exited_parent)
             case children.ParentExited(pid=pid):

@@ -26,6 +26,7 @@ from mig.checkpoints import CUT_OFF
 from mig.checkpoints.lease import SILENT_S
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
+from mig.faults import Fault, reach
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks, priority, procfs
 from mig.messages import home
@@ -62,7 +63,6 @@ class RunningKeeper(DestinationKeeper):
         self.parked: mount.FuseMount | None = None
         """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
-        self._has_new_pong = asyncio.Event()
         self.holding = self._has_reported_skew = False
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals(lambda warning: self.guest.warnings.append(warning))
@@ -200,7 +200,7 @@ class RunningKeeper(DestinationKeeper):
             if self.older_home is None:
                 await self.proxies.finish()
             if self.mode == "remote" and not self.proxies.has_channels:  # else home has to acknowledge their end
-                await self._wait_for_home()
+                await self.agent.sync()  # the timeouts below must not expire in an outage
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await self._wait_for_write_back()
@@ -216,8 +216,11 @@ class RunningKeeper(DestinationKeeper):
                 status = await self.older_home.print_at_exit(status)
                 await self.proxies.finish()
                 at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}  # after the warnings in a file
+            await reach(Fault.BEFORE_EXIT)
+            self._has_exited = True  # first: home may close its connections before this task runs again
             await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware(), aware=self.proxies.aware()))
-            self._has_exited = True
+            if self.mode == "remote":  # a closed connection is not resumed, and a reset discards what is still unsent
+                await self.agent.sync()
             self.over.set()
         elif not self._without_files:
             name, crashed = self.node.name, self.criu_crash.possible
@@ -395,13 +398,6 @@ class RunningKeeper(DestinationKeeper):
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
 
-    async def _wait_for_home(self) -> None:
-        """Wait out a network outage. Once we close the connection it is not resumed, and a reset discards what is still unsent."""
-        if self._pong is not None:
-            self._has_new_pong.clear()
-            await self._ping()
-            await self._has_new_pong.wait()
-
     def _stall_reason(self) -> str:
         if self._lease.is_frozen and self._lease.paused:
             return FROZEN
@@ -462,6 +458,8 @@ class RunningKeeper(DestinationKeeper):
                     raise
 
     async def _end_without_files(self) -> None:
+        if self._has_exited:
+            return
         if (move := self._moving) is not None:
             move.cancel("home's files cannot be reached any more")
             while move.machine.state is State.COMMITTED:  # a split: the part needs only its GO to live on

@@ -287,6 +287,16 @@ def test_jobs_that_follow_each_other_at_once_share_two_sets_of_helpers(own_lab: 
     assert len(idle(lab, "n1")) <= 2
 
 
+@pytest.mark.thorough
+def test_a_keeper_that_is_slower_than_its_agent_stands_by(lab: Any) -> None:
+    losses = lab.events("n2", kind="lost")
+    lab.path("n2", "/run/mig/faults/after_exit").write_text("hang")
+    lab.run("n1", "mosrun -N n2 true", USER, check=True)
+    lab.wait_for(lambda: not [h for h in helpers(lab) if h.guest], "its helpers are idle or gone")
+    assert lab.events("n2", kind="lost") == losses
+    lab.wait_for(lambda: idle(lab, "n2"), "the keeper stands by")
+
+
 VICTIMS = [("n2", ""), ("n1", ""), ("n1", FILE_SERVER), ("n1", "mig-relay"), ("n2", "mig-relay")]
 
 

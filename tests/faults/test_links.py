@@ -290,6 +290,38 @@ def test_a_guest_without_channels_exits_during_an_outage(lab: LabUnderTest) -> N
     nothing_left(lab)
 
 
+@pytest.mark.thorough
+def test_an_outage_begins_just_before_the_exit_is_reported(lab: LabUnderTest, faults: Faults) -> None:
+    """Only the host's packets are lost, so home's signal would reset a connection that the host has closed."""
+    home = lab.lab.node(HOME)
+
+    def sockets(state: str) -> str:
+        return lab.run("n2", f"ss -Htn state {state} dst {agent}", check=True).stdout
+
+    def is_waiting() -> bool:
+        return any("is silent" in g["stands"] for g in lab.guests("n2"))
+
+    faults.set("n2", "before_exit", "hang")
+    running = enter.Running(lab.lab, home, ["sh", "-c", "mosrun -N n2 sh -c 'exit 7'; exit"], user="1000", stdio=[null(), null(), null()])
+    try:
+        faults.wait("n2", "before_exit")
+        (guest,) = lab.wait_for(lambda: [g for g in lab.guests(HOME) if g["state"] == "running"], "the end of its start")
+        agent = lab.run(HOME, "ss -Hltnp | grep mig-agent", check=True).stdout.split()[3]
+        assert sockets("established")
+        lab.run("n2", f"ip route add blackhole {home.addr}", check=True)
+        try:
+            faults.clear("n2", "before_exit")
+            lab.wait_for(lambda: is_waiting() or not sockets("established"), "the host waits for home, or has closed the connection")
+            lab.run(HOME, f"kill -USR1 {guest['pid']}", check=True)
+            lab.wait_for(lambda: is_waiting() or not sockets("fin-wait-1"), "a closed connection is reset")
+        finally:
+            lab.run("n2", f"ip route del blackhole {home.addr}", check=True)
+        assert enter.exit_status(running.wait()) == 7
+    finally:
+        running.close()
+    nothing_left(lab)
+
+
 def null() -> int:
     """A descriptor that the node replaces by its own /dev/null."""
     return os.open("/dev/null", os.O_RDWR)
