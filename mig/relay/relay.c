@@ -478,6 +478,7 @@ static void serve(void)
 			output_order_check();
 			for (struct conn *c = all; c; c = c->next) {
 				tunnel_report(c, 1);
+				c->again |= c->tls_eof_sent && !c->lasting; /* no event reports that its peer is silent */
 				if (!c->dead && check_tcp(c))
 					soon = DOUBTFUL_LOOK_MS;
 			}

@@ -9,7 +9,7 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { FUSE_HEADER = 16, ROUNDS = 4 };
+enum { FUSE_HEADER = 16, ROUNDS = 4, UNANSWERED = 5 };
 
 /* Send the handshake report. It is the first write to the owner's socket, so there is buffer space. */
 void report_handshake(struct conn *c, int what, const char *text)
@@ -268,6 +268,18 @@ int owner_closed(struct conn *c)
 	return poll(&p, 1, 0) == 1 && p.revents & (POLLHUP | POLLERR);
 }
 
+/* Return whether closing c loses none of our data. A closed socket answers the peer's data with a reset, and discards what the peer has not
+ * acknowledged. A silent peer is left to the kernel. */
+static int may_close(struct conn *c)
+{
+	struct tcp_info info = {0};
+	socklen_t n = sizeof info;
+	if (c->lasting)
+		return lasting_settled(c);
+	return c->tls_end || getsockopt(c->tcp, IPPROTO_TCP, TCP_INFO, &info, &n) || info.tcpi_state != TCP_FIN_WAIT1 ||
+	       info.tcpi_retransmits + info.tcpi_probes >= UNANSWERED;
+}
+
 void pump(struct conn *c)
 {
 	int moved = 1;
@@ -296,7 +308,7 @@ void pump(struct conn *c)
 		if (c->fuse && c->plain_end)
 			c->dead = 1; /* unmounted */
 		/* finished in both directions, or the owner is gone, or the connection is broken */
-		if (c->tls_eof_sent && (c->plain_eof_sent || c->plain_gone || owner_closed(c)) && (!c->lasting || c->broken || lasting_settled(c)))
+		if (c->tls_eof_sent && (c->plain_eof_sent || c->plain_gone || owner_closed(c)) && (c->broken || may_close(c)))
 			c->dead = 1;
 		if (c->broken && c->tls_end && c->plain_eof_sent)
 			c->dead = 1;

@@ -6,6 +6,7 @@ import os
 import pwd
 import random
 import socket
+import ssl
 import struct
 import subprocess
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from mig import paths, wire
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 from mig.network import nft
 from mig.network.queue import Queue
 from mig.trust import links, store
@@ -59,6 +60,28 @@ def test_it_has_no_privileges_and_belongs_to_no_user(relay_build: str) -> None:
     assert int(status["Seccomp_filters"][0]) == ours + (relay_build == "installed")
     for user in (1000, 65534):
         assert subprocess.run(["kill", "-0", str(links.pid())], user=user, stderr=subprocess.DEVNULL).returncode == 1
+
+
+def test_the_last_data_of_a_closed_connection_survives_a_message_of_the_peer() -> None:
+    """The peer reads late, so the data is still in the sender's kernel, as after a lost packet. A reset would discard it."""
+    context, data = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), bytes(20_000)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(store.pem())
+    with socket.create_server(("127.0.0.1", 0)) as listener, context.wrap_socket(socket.socket()) as peer, ThreadPoolExecutor(1) as other:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 17)
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        peer.settimeout(PATIENCE)
+        accepted = other.submit(lambda: links.answer(listener.accept()[0])[0])
+        peer.connect(listener.getsockname())
+        with accepted.result() as ours:
+            ours.sendall(data)
+        closing_ends = ["ss", "-Htn", "state", "fin-wait-1", "sport", str(listener.getsockname()[1])]
+        until(lambda: subprocess.check_output(closing_ends), "the relay has sent its FIN")
+        peer.sendall(b"late")
+        assert wire.recv_exact(peer, len(data)) == data
+        relay = links.pid()
+        links.stop()
+        until(lambda: procfs.state(relay) in (None, "Z"), "the relay has closed the connection and exited")
 
 
 @pytest.mark.parametrize("command", [b"k\n", b"K\n"], ids=["announced", "requested"])
