@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
+import os
 import signal
 from typing import Any
 
 import pytest
 
+from mig.kernel import procfs
 from tests.faults.conftest import nothing_left
+from tests.support.faults.helpers import helpers
 from tests.support.lab.helpers import migrate, where
 from tests.support.lab.split import child, parent, wait_until_listed
 from tests.support.lab.stalls import row, stalled
@@ -70,6 +75,39 @@ def test_a_part_signals_its_parent_its_siblings_and_its_group(lab: Any) -> None:
         lab.wait_for(lambda: not s.ask(f"ask({sender}, 'os.path.exists(\"/proc/{young}\")')"), "its placeholder is gone")
         s.do(f"tell({sender}, '[os.kill({away}, 9), os.kill({stays}, 9), os._exit(5)]')")
         assert s.ask(f"wait({sender}), wait({away}), wait({stays})") == ("status 5", "status -9", "status -9")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+def test_the_exit_of_a_part_waits_for_a_starved_placeholder(lab: Any) -> None:
+    """A tracing stop stands in for the placeholder's wait for a CPU."""
+    ptrace, detach, seize, interrupt = ctypes.CDLL(None).ptrace, 17, 0x4206, 0x4207
+
+    def in_cell(pid: int) -> int:
+        for here in procfs.tree(keeper)[1:]:
+            with contextlib.suppress(ProcessLookupError):
+                if procfs.inner(here) == pid and procfs.comm(here) != "mig-relay" and procfs.state(here) != "Z":
+                    return here
+        return 0
+
+    with parent(lab) as s:
+        sender, receiver = (child(lab, s) for _ in range(2))
+        migrate(lab, sender, "n3")
+        (keeper,) = [h.pid for h in helpers(lab) if (h.node, h.kind) == ("n3", "mig.cell.keeper")]
+        placeholder = lab.wait_for(lambda: (pid := in_cell(receiver)) and procfs.state(pid) == "S" and pid, "its sibling has a placeholder")
+        assert not ptrace(seize, placeholder, None, None) and not ptrace(interrupt, placeholder, None, None)
+        os.waitpid(placeholder, 0)
+        try:
+            s.do(f"tell({sender}, '[os.kill({receiver}, signal.SIGTERM), os._exit(5)]')")
+            lab.wait_for(lambda: not in_cell(sender), "the part has exited")
+            young = child(lab, s)
+            lab.wait_for(lambda: in_cell(young) or procfs.state(placeholder) != "t", "the keeper has gone on")
+        finally:
+            if was_killed := ptrace(detach, placeholder, None, None):
+                os.waitpid(placeholder, 0)
+        assert not was_killed
+        s.do(f"os.kill({young}, 9)")
+        assert s.ask(f"wait({sender}), wait({receiver}), wait({young})") == ("status 5", "status -15", "status -9")
         assert s.end() == 0
     nothing_left(lab)
 

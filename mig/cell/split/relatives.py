@@ -19,6 +19,7 @@ from mig import wire
 from mig.cell.namespaces.cell import Cell
 from mig.cell.namespaces.spec import Placeholders
 from mig.channels.link import Barrier
+from mig.deputy.starvation import Starvation
 from mig.kernel import procfs
 from mig.messages import split
 from mig.messages.cell import Placeholder, Signalled, Spawn
@@ -27,7 +28,7 @@ from mig.messages.message import Message, read
 from mig.model import ProcessFacts
 
 _POLL_S = 0.25
-_IDLE_POLLS, _IDLE_S = 500, 0.002
+_IDLE_S = 0.002
 
 
 class CellRelatives:
@@ -102,10 +103,9 @@ class CellRelatives:
     async def flush(self) -> None:
         """Report all signals that the guest has sent so far. It must have exited or be frozen."""
         if self._cell is not None:
-            for _ in range(_IDLE_POLLS):
-                if not any(procfs.state(pid) == "R" for pid in self._cell.own_cgroup.procs()):
-                    break
-                await asyncio.sleep(_IDLE_S)
+            for placeholder in map(Starvation, self._cell.own_cgroup.procs()):
+                while placeholder.lasts():
+                    await asyncio.sleep(_IDLE_S)
             await self._check()
 
     def _request(self, groups: Mapping[int, int]) -> None:
