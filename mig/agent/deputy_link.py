@@ -20,6 +20,7 @@ from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs, syscalls
 from mig.kernel.ptrace import STOP_SIGNALS
 from mig.kernel.ready import readable
+from mig.kernel.seqpacket import skip_reset
 from mig.messages.children import Origin
 from mig.model import ProcessId
 from mig.tasks import wait_for
@@ -89,7 +90,7 @@ class DeputyLink:
     def _readable(self) -> None:
         while True:
             try:
-                b, fds, _, _ = socket.recv_fds(self._sock, PACKET, 1)
+                b, fds, _, _ = skip_reset(lambda: socket.recv_fds(self._sock, PACKET, 1))
             except BlockingIOError:
                 return
             except OSError:

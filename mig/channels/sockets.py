@@ -23,6 +23,7 @@ from mig.channels.flow_control import Allowance
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.channels.link import Barrier, Link
 from mig.kernel import libc, procfs
+from mig.kernel.seqpacket import skip_reset
 
 log = logging.getLogger(__name__)
 
@@ -192,7 +193,7 @@ class SocketEnd:
         """Forward the result of one read; return False if no data is available or the stream has ended."""
         try:
             size = MAX_PAYLOAD if self._stream else MESSAGE
-            data, _, flags, _ = self.end.recvmsg(size, 0, socket.MSG_DONTWAIT)
+            data, _, flags, _ = skip_reset(lambda: self.end.recvmsg(size, 0, socket.MSG_DONTWAIT))
             ended = not data and _is_at_end(self.end)
         except BlockingIOError:
             return False
@@ -201,8 +202,6 @@ class SocketEnd:
                 raise
             if not self._connected:
                 return False
-            if e.errno == errno.ECONNRESET and not self._stream:  # reported once, and ahead of the messages that are still queued
-                return self._read()
             data, flags, ended = b"", 0, True
         if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
             why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"

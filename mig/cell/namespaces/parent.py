@@ -23,6 +23,7 @@ from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel.ready import readable
+from mig.kernel.seqpacket import skip_reset
 from mig.messages.cell import Barrier, Connect, Connected, Done, Failed, Foreground, Go, Open, Opened, Restore, Restored, Share
 from mig.messages.message import M, Message, read
 from mig.sandbox.view import given_name
@@ -43,14 +44,11 @@ def send_packet(sock: socket.socket, m: Message, *fds: int) -> None:
 
 def recv_packet(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
     """Receive one message of a ``known`` type, appending attached descriptors to ``fds``. Raises ``EOFError`` if the peer has closed."""
-    try:
-        if fds is None:
-            packet = sock.recv(MAX_PACKET)
-        else:
-            packet, received, _, _ = socket.recv_fds(sock, MAX_PACKET, _MOST_FDS)
-            fds += received
-    except ConnectionResetError:  # the peer has left a packet unread; reported once, and ahead of its own
-        return recv_packet(sock, *known, fds=fds)
+    if fds is None:
+        packet = skip_reset(lambda: sock.recv(MAX_PACKET))
+    else:
+        packet, received, _, _ = skip_reset(lambda: socket.recv_fds(sock, MAX_PACKET, _MOST_FDS))
+        fds += received
     if not packet:
         raise EOFError("the peer has closed the socket")
     if (m := read(wire.unpack(packet), *known)) is None:

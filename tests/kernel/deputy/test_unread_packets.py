@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import os
+import signal
 import socket
 import subprocess
 
 from mig import paths
+from mig.agent.deputy_link import DeputyLink
 from mig.cell.namespaces.parent import recv_packet, send_packet
-from mig.deputy.link import HEAD
+from mig.deputy.link import HEAD, Signal
 from mig.kernel.ready import readable
 from mig.messages import cell
+from tests.support.kernel.deputy_lab import SLEEPER, Start, built, ended, start
 from tests.support.waiting import PATIENCE
+
+__all__ = ["built", "start"]
 
 DETACH, SEIZE, INTERRUPT = 17, 0x4206, 0x4207
 ptrace = ctypes.CDLL(None).ptrace
@@ -41,3 +47,24 @@ def test_a_keeper_gets_the_last_report_of_its_cell() -> None:
             ours.sendall(b"unread")
             send_packet(theirs, cell.Done())
         assert recv_packet(ours, cell.Done) == cell.Done()
+
+
+def test_an_agent_gets_the_last_signal_of_a_killed_deputy(start: Start) -> None:
+    target, forwarded = start(SLEEPER), list[Signal]()
+    converted = target.convert()
+
+    async def test() -> None:
+        deputy = DeputyLink(converted, forwarded.append, lambda: None)
+        try:
+            deputy.kill(signal.SIGUSR1)
+            assert readable(converted.sock, seconds=PATIENCE)
+            target.group.freeze()
+            deputy.reap()  # this order stays unread
+            deputy.kill(signal.SIGKILL)
+            ended(target.process)
+            deputy.drain()
+        finally:
+            deputy.close()
+
+    asyncio.run(test())
+    assert [s.sig for s in forwarded] == [signal.SIGUSR1]
