@@ -23,6 +23,8 @@ GROUPS: dict[str, Signs] = {
     # what only tests of logins, and those with a kernel of their own, need is unpacked, not installed: omdev.setup.unpacked
     "test": {
         "zsh": "zsh",
+        "login": "login",
+        "passwd": "useradd",
         "bubblewrap": "bwrap",
         "fish": "fish",
         "groff": "groff",
