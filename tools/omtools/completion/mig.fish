@@ -9,7 +9,7 @@ function __mig_at --description 'PLACE VALUED [VERB]: is the word of that number
     for word in $words
         if test $skip = 1
             set skip 0
-        else if string match -q -- '-?*' $word
+        else if string match -qr -- '^-.' $word
             contains -- $word (string split , -- $argv[2]); and set skip 1
         else
             set -a seen $word
@@ -38,7 +38,7 @@ function __mig_command --description 'BEFORE VALUED: complete the command that b
     while set -q words[1]
         if test $skip = 1
             set skip 0
-        else if string match -q -- '-?*' $words[1]
+        else if string match -qr -- '^-.' $words[1]
             contains -- $words[1] (string split , -- $argv[2]); and set skip 1
         else if test $left -gt 0
             set left (math $left - 1)
