@@ -43,7 +43,7 @@ CONTROLLERS = ("freezer", "memory")
 CGROUPS = "CgroupPlugin=cgroup/v1\nCgroupAutomount=no\nCgroupMountpoint=/run/cgroups\nConstrainRAMSpace=yes\n"
 INSTALL = f"""set -e
 for d in usr lib; do [ ! -d {UNPACKED}/$d ] || cp -rsn {UNPACKED}/$d/. /$d/; done
-ln -sf slurmstepd-wlm /usr/sbin/slurmstepd
+for name in slurmctld slurmd slurmstepd; do ln -sf $name-wlm /usr/sbin/$name; done
 ln -sf {sys.prefix}/bin/mosbatch {sys.prefix}/bin/mosctl {sys.prefix}/bin/mosrun /usr/bin/
 getent passwd 1000 >/dev/null || useradd -u 1000 -M user
 for d in /etc/munge /run/munge /var/lib/munge /var/log/munge /etc/slurm /var/spool/slurmd /var/spool/slurmctld; do
@@ -94,7 +94,7 @@ class Slurm:
             lab.spawn(node, ["/usr/sbin/munged", "--foreground", "--force"], 0)
         for node in NODES:
             lab.wait_for(lab.path(node, "/run/munge/munge.socket.2").exists, f"munged on {node}")
-            lab.spawn(node, [f"/usr/sbin/{'slurmctld' if node == 'n1' else 'slurmd'}-wlm", "-D"], 0)
+            lab.spawn(node, [f"/usr/sbin/{'slurmctld' if node == 'n1' else 'slurmd'}", "-D"], 0)
         lab.wait_for(lambda: lab.run("n1", "sinfo -h -p low -t idle -o %D").stdout.strip() == "2", "two idle nodes")
 
     def admin(self, command: str) -> str:
