@@ -76,9 +76,9 @@ class AgentLink:
             log.warning("cannot send %s to the home agent: %s", m.op, e)
             return
         if isinstance(m, (Exit, Lost)):
-            await reach(Fault.AFTER_EXIT)
             with contextlib.suppress(TimeoutError):
                 await wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
+            await reach(Fault.AFTER_EXIT)
 
     async def ask(self, question: Message, answer: type[M]) -> M:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""

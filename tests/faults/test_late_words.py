@@ -66,6 +66,7 @@ def test_it_ends_while_its_host_waits_for_an_answer(lab: LabUnderTest, faults: F
     pid = shell.match[1]
     lab.run(HOME, ["migrate", pid, "n2"], check=True)
     faults.set(HOME, "before_held", "hang")
+    faults.set("n2", "after_exit", "die")  # an older keeper does not wait for home here
     with ThreadPoolExecutor(1) as background:
         background.submit(lab.run, HOME, ["migrate", pid, order])
         faults.wait(HOME, "before_held")
