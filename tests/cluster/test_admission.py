@@ -103,6 +103,7 @@ def test_a_session_at_the_machine_has_a_capability_that_does_no_harm(lab: Any) -
     lab.run("n1", ["kill", str(pid)], check=True)
 
 
+@pytest.mark.thorough
 def test_the_remedy_for_a_programs_capability_works_as_typed(lab: Any, desktop_user: int) -> None:
     """And nothing else is said to be in the way."""
     program = "/usr/local/bin/binds"

@@ -92,6 +92,7 @@ def test_limits_go_along_and_the_groups_take_it_back(pool: Any) -> None:
     pool.wait_for(lambda: not pool.run("n1", f"rmdir {V2}/{pool.name}").returncode, "nothing is left in its group")
 
 
+@pytest.mark.thorough
 def test_a_tree_that_spans_groups_does_not_move(lab: Any) -> None:
     with servant(lab) as s:
         s.do("import os, time; child = os.fork() or time.sleep(1000)")

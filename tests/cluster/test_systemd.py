@@ -190,6 +190,7 @@ def test_inviting_and_joining_start_the_unit(machine: Booted) -> None:
         machine.sh("rm -r /etc/mig/omdiscd.toml.d; systemctl -q enable omdiscd")
 
 
+@pytest.mark.thorough
 def test_a_changed_address_is_no_end_for_systemd(machine: Booted) -> None:
     main = machine.show("MainPID")
     machine.sh(f"sed -i /^addr/d {CONFIG}; systemctl restart omdiscd")

@@ -81,6 +81,7 @@ def test_processes_that_are_none(lab: LabUnderTest, refused: Refusals) -> None:
     refused(2, "migrate", zombie, "n2", says=["has ended"])
 
 
+@pytest.mark.thorough
 def test_a_thread_is_not_a_process(lab: LabUnderTest, refused: Refusals, programs: Guests) -> None:
     job = Job(lab, programs.verify)
     thread = max(int(t) for t in os.listdir(lab.path(HOME, f"/proc/{job.pid}/task")))

@@ -88,6 +88,7 @@ def test_moves_do_not_put_the_next_one_off(lab: LabUnderTest) -> None:
     lab.wait_for(saved_between_moves, "it is saved again")
 
 
+@pytest.mark.thorough
 def test_what_is_not_covered_is_named_at_the_start(lab: LabUnderTest) -> None:
     with read_only(lab, HOME):
         line = "exec > /tmp/both; mosrun -A 5 true 3< /dev/urandom; true"

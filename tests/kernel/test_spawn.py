@@ -234,6 +234,7 @@ def test_a_nursery_that_hangs_starts_nothing_that_nobody_knows_of(module: Path, 
     with_nursery(life)
 
 
+@pytest.mark.thorough
 def test_it_ends_with_omdiscd(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:

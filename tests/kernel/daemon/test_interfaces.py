@@ -141,6 +141,7 @@ def test_the_doctor_names_the_pool_beside(machines: Callable[[str], Machine], tm
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+@pytest.mark.thorough
 def test_who_has_the_port_is_named(machines: Callable[[str], Machine], kind: socket.SocketKind) -> None:
     a = machines("a")
     a.ip("link", "add", "own", "type", "veth", "peer", "name", "nobody")
@@ -159,6 +160,7 @@ def test_who_has_the_port_is_named(machines: Callable[[str], Machine], kind: soc
     assert f"cannot listen on port 7230: python3 (process {other.pid}) has it" in a.log.read_text()
 
 
+@pytest.mark.thorough
 def test_the_doctor_of_the_machine_is_no_stranger_and_names_who_has_the_port(machines: Callable[[str], Machine]) -> None:
     """``mosctl doctor`` as it is typed, while omdiscd runs and when another program has its port."""
     a = machines("a")
