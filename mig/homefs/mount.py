@@ -42,7 +42,7 @@ from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
 from mig.homefs.locks.table import LockTable
-from mig.homefs.node import CacheTimeouts
+from mig.homefs.node import CacheTimeouts, Node
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
 from mig.homefs.request import Request
@@ -293,6 +293,9 @@ class Mount:
         """
         if not self._changes.postpone(own) or self.invalidator.waiting or self.renames.are_pending:
             return False
+        for directory, _, _ in own:
+            if self.nodes.has_aliases(directory):
+                return False
         return self.nodes.negatives.stale_until < time.monotonic()
 
     def has_stale_entries(self) -> bool:
@@ -349,17 +352,20 @@ class Mount:
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        missing = self._host_cache.stale_directory(directory) if renamed or not name else []
+        return [message for node in self.nodes.aliases(directory) for message in self._stale(node, name, renamed=renamed, added=added)]
+
+    def _stale(self, node: Node, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
+        missing = self._host_cache.stale_directory(node.id) if renamed or not name else []
         if added or not name:
-            missing += self._host_cache.stale_names(directory, name)
-            self.nodes.negatives.break_leases([node := self.nodes.by_id.get(self.nodes.number(directory) or 0)])
-            if name and node is not None and node.negative_until and self.operations.expires_only:
+            missing += self._host_cache.stale_names(node.id, name)
+            self.nodes.negatives.break_leases([node])
+            if name and node.negative_until and self.operations.expires_only:
                 self.nodes.negatives.note_added(node, name)
                 missing.append(invalidate.stale_file(node.id, attributes_only=True))  # without any message, nothing would be sent
-        stale = self.nodes.stale(directory, name, renamed=renamed)
-        if renamed and self.nodes.uninstall(directory, name):
+        stale = self.nodes.stale(node.id, name, renamed=renamed)
+        if renamed and self.nodes.uninstall(node.id, name):
             os.eventfd_write(self._changes.uninstalled, 1)
-        if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(directory, name)):
+        if added and not self.operations.expires_only and (until := self.nodes.wrong_type_until(node.id, name)):
             self.renames.add(until=until)
         return missing + stale
 
@@ -369,8 +375,9 @@ class Mount:
 
     def moved(self, directory: Key) -> None:
         """Have the host look up a directory that was renamed, which moves its dentry."""
-        if self.operations.keeper_answers and (path := self.nodes.new_path(directory)):
-            self.renames.add(path, self.nodes.known_path(self.nodes.number(directory) or 0))
+        for node in self.nodes.aliases(directory):
+            if self.operations.keeper_answers and (path := self.nodes.new_path(node)):
+                self.renames.add(path, self.nodes.known_path(node.id))
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""
@@ -378,7 +385,7 @@ class Mount:
 
     def all_stale(self) -> list[bytes]:
         """Return invalidations for everything that may be stale."""
-        return self._host_cache.all_stale() + self.nodes.all_stale()
+        return self._host_cache.all_stale() + self.nodes.all_stale() + self.nodes.covered(self._changes.mount_point_names)
 
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""

@@ -112,7 +112,7 @@ class NameOperations:
         (old,) = p.U64.unpack_from(r.body)
         name = component(r.body, p.U64.size)
         with self.nodes.replacing_attributes(old):
-            os.link(self.nodes.path(old), name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True)
+            self.nodes.on_any_mount(old, lambda path: os.link(path, name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True))
             return self._made(r, name)
 
 

@@ -10,7 +10,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Collection
 
-from mig.homefs import nfs, threads
+from mig.homefs import bind_mounts, nfs, threads
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
 from mig.homefs.parking import ParkedNodes, may_linger, permanent_mounts
@@ -39,6 +39,7 @@ class NodeIndex:
         root.is_on_nfs = openers.filesystem(root_fd) == openers.NFS
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}
+        self._aliases: dict[tuple[int, int], list[Node]] = {}  # all nodes of each directory that has several; never changed in place
         self._parked = ParkedNodes()
         self._max_open = max_open
         self._open = 1
@@ -100,10 +101,33 @@ class NodeIndex:
             return node
         if node.fd >= 0 and not nfs.is_deleted(node.fd):  # with subtree_check, each link has its own handle
             return node
-        del self._by_key[node.key]
-        self.numbers.free(node.number)
-        node.parked = True
+        for alias in self.aliases(node.key):
+            self._unindex(alias)
+            alias.parked = True
         return None
+
+    def aliases(self, key: tuple[int, int]) -> list[Node]:
+        """Return the nodes of the file ``key``.  Only a directory can have several (:mod:`mig.homefs.bind_mounts`)."""
+        return [] if (node := self._by_key.get(key)) is None else self._aliases.get(key) or [node]
+
+    def has_aliases(self, key: tuple[int, int]) -> bool:
+        """Return whether the directory ``key`` has several nodes."""
+        return key in self._aliases
+
+    def _indexed(self) -> list[Node]:
+        """Return the nodes that are not parked.  Needs the lock."""
+        return [*self._by_key.values(), *(node for nodes in self._aliases.values() for node in nodes[1:])]
+
+    def _unindex(self, node: Node) -> None:
+        """Make ``node`` unreachable by its key.  Needs the lock."""
+        if node.key not in self._aliases:
+            del self._by_key[node.key]
+            self.numbers.free(node.number)
+            return
+        rest = self._aliases[node.key] = [other for other in self._aliases[node.key] if other is not node]
+        self._by_key[node.key] = rest[0]
+        if len(rest) == 1:
+            del self._aliases[node.key]
 
     def own(self, node_id: int) -> Node:
         """Return the node like :meth:`get`, but raise ``OSError`` (``EACCES``) if it is only lent (:meth:`lend`)."""
@@ -114,8 +138,7 @@ class NodeIndex:
 
     def knows(self, key: tuple[int, int]) -> bool:
         """Return whether the guest has looked up the file ``key`` with its own permissions."""
-        node = self._by_key.get(key)
-        return node is not None and not node.lent
+        return any(not node.lent for node in self.aliases(key))
 
     def number(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key``, if it has one."""
@@ -130,7 +153,8 @@ class NodeIndex:
     def _add(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, virtual: bool, lent: bool) -> Node:
         """Make or revive a node that owns the ``O_PATH`` descriptor ``fd``.  Needs the lock."""
         key = st.st_dev, st.st_ino
-        number = self.numbers.allocate(key, is_virtual=virtual)
+        first = self._by_key.get(key)
+        number = self.numbers.allocate(key, is_virtual=virtual) if first is None else first.number
         if (node := self._parked.take(st, number)) is not None:
             node.fd, node.parent, node.name, node.lent, node.passable, node.parked = fd, parent, name, lent, passable(st), False
             node.lookups += 1
@@ -142,7 +166,11 @@ class NodeIndex:
         node.is_on_nfs = above.is_on_nfs if above is not None and above.key[0] == key[0] else openers.filesystem(fd) == openers.NFS
         node.identity = _identity(node, fd) if node.is_on_nfs else b""
         node.is_transient = node.is_on_nfs and not stat.S_ISDIR(st.st_mode)
-        self.by_id[node.id] = self._by_key[key] = node
+        self.by_id[node.id] = node
+        if first is None:
+            self._by_key[key] = node
+        else:
+            self._aliases[key] = [*self.aliases(key), node]
         self._count_open(node)
         return node
 
@@ -152,8 +180,7 @@ class NodeIndex:
         if node.parked:
             self._parked.forget(node)
         else:
-            del self._by_key[node.key]
-            self.numbers.free(node.number)
+            self._unindex(node)
         if node.fd >= 0:
             self._open -= 1
             os.close(node.fd)
@@ -162,7 +189,7 @@ class NodeIndex:
         """Return the nodes that need not be parked yet (:mod:`mig.homefs.parking`), which include the directories above each."""
         mounts, below = permanent_mounts(), dict[int, list[Node]]()
         with self._lock:
-            for node in self._by_key.values():
+            for node in self._indexed():
                 below.setdefault(node.parent, []).append(node)
             found, kept = [ROOT_ID], {ROOT_ID}
             for number in found:
@@ -182,9 +209,8 @@ class NodeIndex:
     def park(self, but: Collection[int]) -> None:
         """Park the other nodes that have a name (:mod:`mig.homefs.parking`).  None may be open, or have its entry or attributes cached."""
         with self._lock:
-            for node in [n for n in self._by_key.values() if n.id != ROOT_ID and not n.handles and n.id not in but]:
-                del self._by_key[node.key]
-                self.numbers.free(node.number)
+            for node in [n for n in self._indexed() if n.id != ROOT_ID and not n.handles and n.id not in but]:
+                self._unindex(node)
                 self._open -= node.fd >= 0
                 self._parked.add(node)
 
@@ -208,10 +234,10 @@ class NodeIndex:
         except (OSError, KeyError):
             return None
 
-    def new_path(self, key: tuple[int, int]) -> str:
-        """Return the present path of the directory ``key`` if the host knows it under another one, else ""."""
+    def new_path(self, node: Node) -> str:
+        """Return the present path of the directory ``node`` if the host knows it under another one, else ""."""
         with self._lock:
-            if (node := self._by_key.get(key)) is None or node.fd < 0:
+            if node.id not in self.by_id or node.id == ROOT_ID or node.fd < 0:
                 return ""
             try:
                 root, path = (os.readlink(f"/proc/self/fd/{n.fd}").rstrip("/") for n in (self.by_id[ROOT_ID], node))
@@ -241,6 +267,7 @@ class NodeIndex:
                     os.close(node.fd)
             self.by_id.clear()
             self._by_key.clear()
+            self._aliases.clear()
 
     def _count_open(self, node: Node) -> None:
         """Count the node's new descriptor, and close older ones if there are too many.  Needs the lock."""
@@ -264,6 +291,9 @@ class NodeIndex:
 
     def _close(self, node: Node) -> None:
         fd, node.fd = node.fd, -1
+        if stat.S_ISDIR(node.passable[0]):  # after a rename, only this tells it from an alias
+            with contextlib.suppress(OSError):
+                node.mount = node.mount or bind_mounts.mount_id(fd)
         node.identity = node.identity or _identity(node, fd)
         os.close(fd)
         self._open -= 1

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
 import time
 from collections.abc import Callable, Iterator
 
+from mig.homefs import bind_mounts
 from mig.homefs import protocol as p
 from mig.homefs.coherence import installed
 from mig.homefs.coherence.cached_metadata import CachedMetadata
@@ -111,7 +113,7 @@ class NodeTable(CachedMetadata):
         now, st = time.monotonic(), os.stat(name, dir_fd=above.fd, follow_symlinks=False)
         if (st.st_dev, st.st_ino) != node.key or node.parent != above.id or node.name != name:
             return None
-        self._watch_links(node.fd, st)
+        self._watch_links(node.fd, st, name)
         with self._lock:
             is_same = node.attrs_until and node.sent_version == version(st) and node.sent_ownership == self._ownership(node, st)
             if not is_same or node.dropped or self._entries.recorded((above.id, name)) != node.id or node.id not in self.by_id:
@@ -161,15 +163,22 @@ class NodeTable(CachedMetadata):
         key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
             st = os.stat(fd)
-        self._watch_links(fd, st)
+        self._watch_links(fd, st, name)
+        is_read_only = False
         with self._lock:
-            node = self._find(fd, st)
+            node, is_given = self._find(fd, st), pinned or key in self._synthetic.outside
+            if node is not None and not is_given:
+                if stat.S_ISDIR(st.st_mode):
+                    node = bind_mounts.choose_alias(self.aliases(key), fd, parent, name)
+                elif node.parent != parent or node.name != name:
+                    is_read_only = self._add_name(node, fd, parent, name)
             if node is None:
                 node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:
                 node.lookups += 1
                 node.lent = node.lent and lent
-                node.parent, node.name = parent, name
+                if not is_read_only:
+                    node.parent, node.name, node.is_covered = parent, name, False
                 if node.fd < 0:
                     node.fd, node.mount = fd, 0
                     self._count_open(node)
@@ -190,12 +199,48 @@ class NodeTable(CachedMetadata):
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
-            asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
+            asked = asked or is_read_only or (not pinned and self._synthetic.outside.get(key, False))  # special/read_only_names.py
             keep_name = known and not asked and self._is_watched(parent)
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
+        if node.has_read_only_name and self._stale.has_new():
+            self._notify([])
         self._raise_size(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
+
+    def _add_name(self, node: Node, fd: int, parent: int, name: bytes) -> bool:
+        """Record that a known file was opened as ``fd`` under another name.  Returns whether only that is read-only.  Needs the lock."""
+        try:
+            if bind_mounts.mount_of(self.get(node.id)) == bind_mounts.mount_id(fd):
+                return False
+            was_read_only, is_read_only = bind_mounts.is_read_only(node.fd), bind_mounts.is_read_only(fd)
+        except OSError:  # it has lost its old name
+            return False
+        earlier = frozenset(known for known in node.names if known in self._dentries) | {(node.parent, node.name)}
+        node.names = earlier | {(parent, name)}
+        node.has_read_only_name |= node.regular and was_read_only != is_read_only
+        if was_read_only and not is_read_only:
+            os.dup2(fd, node.fd, inheritable=False)
+            node.mount = 0
+            self._stale.add(earlier, (), time.monotonic())
+        return is_read_only and not was_read_only
+
+    def on_any_mount(self, node_id: int, call: Callable[[str], None]) -> None:
+        """Apply ``call`` to the node's :meth:`path`.  If its mount may have refused that, try the others on which the guest has found it.
+
+        A request does not tell which name the guest has used.
+        """
+        try:
+            return call(self.path(node_id))
+        except OSError as e:
+            if e.errno not in (errno.EXDEV, errno.EACCES):
+                raise
+            for parent, name in (node := self.get(node_id)).names:
+                with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
+                    opened.callback(os.close, fd := os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.own(parent).fd))
+                    if ((st := os.stat(fd)).st_dev, st.st_ino) == node.key:
+                        return call(f"/proc/self/fd/{fd}")
+            raise
 
     def _names_above(self, node: Node) -> Iterator[bytes]:
         """Yield the names of the node's directories, the nearest first.  Renames at home can make this endless."""
@@ -246,7 +291,7 @@ class NodeTable(CachedMetadata):
             if node.regular:
                 self.entry_credit.earn(node.parent, node.name)
         standing = self._mode_of(node)
-        self._watch_links(node.fd, st := os.stat(node.fd))
+        self._watch_links(node.fd, st := os.stat(node.fd), node.name)
         keep = self._grant_attributes(node, st, standing, now)
         keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
         keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
@@ -293,10 +338,13 @@ class NodeTable(CachedMetadata):
     def _mode_of(self, node: Node) -> CacheMode | None:
         return self._cache_mode(node.key) if node.regular and node.handles else None
 
-    def _watch_links(self, fd: int, st: os.stat_result) -> None:
-        """Watch a regular file, because a directory reports only changes through its own link.  Needs the lock released."""
+    def _watch_links(self, fd: int, st: os.stat_result, name: bytes) -> None:
+        """Watch a regular file, because a directory reports only changes through its own link, and none of a file that is mounted in it.
+
+        Needs the lock released.
+        """
         if stat.S_ISREG(st.st_mode):
-            self._changes.files.watch((st.st_dev, st.st_ino), fd, st.st_nlink)
+            self._changes.files.watch((st.st_dev, st.st_ino), fd, st.st_nlink + (name in self._changes.mount_point_names))
 
     def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""

@@ -109,8 +109,9 @@ class Operations(NameOperations):
         with self.nodes.replacing_attributes(r.node):
             valid = self._set_attributes(r)
         reply = self.nodes.attributes(r.node, is_applied=True)
-        # the host must know a directory's new permissions before the guest continues
-        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
+        # the host must know a directory's new permissions, and the attributes of its aliases, before the guest continues
+        must_wait = not (node := self.nodes.get(r.node)).regular and (valid & _RIGHTS or self.nodes.has_aliases(node.key))
+        return Deferred(self.in_order, reply) if must_wait else reply
 
     def _set_attributes(self, r: Request) -> int:
         """Execute a SETATTR, and return the mask of what it has set."""
@@ -166,7 +167,7 @@ class Operations(NameOperations):
     def access(self, r: Request) -> bytes:
         """Check permissions for access(2) and chdir(2), on a host that leaves all checks to home."""
         mask, _ = p.ACCESS_IN.unpack_from(r.body)
-        syscalls.access(self.nodes.path(r.node), mask & 7)
+        self.nodes.on_any_mount(r.node, lambda path: syscalls.access(path, mask & 7))
         return b""
 
     def open(self, r: Request) -> bytes | Deferred:
@@ -175,7 +176,7 @@ class Operations(NameOperations):
             node.handles += 1  # the descriptor is O_PATH: it allows nothing, so nothing is checked, and the host keeps its pages
             return p.OPEN_OUT.pack(self.handles.add(OpenFile(os.dup(node.fd), r.node, flags, r.pid, node.key)), p.FOPEN_KEEP_CACHE, 0)
         if flags & p.FMODE_EXEC:  # read permission is not enough
-            syscalls.access(self.nodes.path(r.node), os.X_OK)
+            self.nodes.on_any_mount(r.node, lambda path: syscalls.access(path, os.X_OK))
         return self._open(r, self.nodes.own(r.node), flags, flags)
 
     def may_execute(self, r: Request) -> bool:

@@ -15,6 +15,7 @@ import os
 import stat
 import time
 
+from mig.homefs.bind_mounts import mount_of
 from mig.homefs.guest import Key
 from mig.homefs.node import Node, Version, settled, version
 from mig.kernel import mount_api
@@ -36,8 +37,7 @@ def may_linger(node: Node, mounts: set[int]) -> bool:
         return False
     if node.regular and node.passable[1] and not node.is_installed:
         return False
-    node.mount = node.mount or mount_api.place(f"/proc/self/fd/{node.fd}")[0]
-    return node.mount in mounts
+    return mount_of(node) in mounts and not node.names
 
 
 class ParkedNodes:
@@ -50,7 +50,7 @@ class ParkedNodes:
         """Park ``node``, and close its descriptor."""
         kind, fd, node.fd, node.parked = stat.S_IFMT(node.passable[0]), node.fd, -1, True
         node.attrs_until = node.bare_until = 0.0
-        node.mount = 0
+        node.mount, node.names, node.has_read_only_name = 0, frozenset(), False
         if fd < 0:
             if node.is_transient and kind in (stat.S_IFREG, stat.S_IFLNK) and node.sent_version is not None and settled(node.sent_version):
                 self._nodes[node.key] = node, node.sent_version

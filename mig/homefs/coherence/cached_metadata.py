@@ -9,6 +9,7 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
+from mig.homefs import bind_mounts
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import stale_file
@@ -70,11 +71,11 @@ class CachedMetadata(NodeIndex):
         """Return the nodes that the host may still cache as installed software, and their directories."""
         now = time.monotonic()
         with self._lock:
-            return {node.id for node in self._by_key.values() if node.installed_until > now}
+            return {node.id for node in self._indexed() if node.installed_until > now}
 
-    def uninstall(self, directory: tuple[int, int], name: bytes) -> bool:
+    def uninstall(self, directory: int, name: bytes) -> bool:
         """Stop treating the file that had ``name`` as installed software, and return whether it was."""
-        node = self.dentry(self.number(directory) or 0, name)
+        node = self.dentry(directory, name)
         if node is None or not node.is_installed or not node.regular or node.parked:
             return False
         node.is_installed = False
@@ -229,14 +230,14 @@ class CachedMetadata(NodeIndex):
         if stale := self.stale_file(node.key, is_watched=True):
             self._notify(stale)
 
-    def stale(self, directory: tuple[int, int], name: bytes, *, renamed: bool) -> list[bytes]:
+    def stale(self, directory: int, name: bytes, *, renamed: bool) -> list[bytes]:
         """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or
         contents.
         """
         now = time.monotonic()
         with self._lock:
-            above = self._by_key.get(directory)
-            if above is None:
+            above = self.by_id.get(directory)
+            if above is None or above.parked:
                 return []
             out = self._stale_attributes(above, None, now) if renamed or not name else []
             if not name:
@@ -253,10 +254,10 @@ class CachedMetadata(NodeIndex):
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
 
-    def wrong_type_until(self, directory: tuple[int, int], name: bytes) -> float:
+    def wrong_type_until(self, directory: int, name: bytes) -> float:
         """Return until when (monotonic) the host may have ``name`` cached with another file type than its present one; else 0."""
         with self._lock:
-            above = self._by_key.get(directory)
+            above = self.by_id.get(directory)
             old = self.by_id.get(self._dentries.get((above.id, name), 0)) if above is not None else None
             if above is None or old is None or not self._stale.may_be_cached(old.id) or (st := self._stat(above, name)) is None:
                 return 0.0
@@ -305,12 +306,23 @@ class CachedMetadata(NodeIndex):
     def all_stale(self) -> list[bytes]:
         """Return invalidations for everything that may be stale, for use when change events were lost."""
         with self._lock:
-            granted = [(self.by_id[parent].key, name) for parent, name in self._entries.names() if parent in self.by_id]
+            granted = self._entries.names()
             nodes = [n.id for n in self.by_id.values() if n.attrs_until > 0]
             self.negatives.break_leases(n for n in self.by_id.values() if n.negative_until and may_have_changed(n, self._stat(n)))
         return [m for directory, name in granted for m in self.stale(directory, name, renamed=True)] + [
             stale_file(node, attributes_only=True) for node in nodes
         ]
+
+    def covered(self, names: Collection[bytes]) -> list[bytes]:
+        """Return the invalidations for the directories with one of these ``names`` that have been mounted on themselves."""
+        out = []
+        with self._lock:
+            for node in self._indexed():
+                above = self.by_id.get(node.parent) if node.name in names and stat.S_ISDIR(node.passable[0]) else None
+                if above is not None and not node.is_covered and bind_mounts.is_covered(node, above):
+                    node.is_covered, name = True, (node.parent, node.name)
+                    out += self._misname([name], self._entries.mark_stale(name), time.monotonic())
+        return out
 
     def renamed(self, parent: int, name: bytes) -> None:
         """Record a file's new name after the guest renamed it, because reopening the descriptor needs it."""
@@ -319,8 +331,11 @@ class CachedMetadata(NodeIndex):
         except OSError:
             return  # gone again already: nothing to note
         with self._lock:
-            node = self._by_key.get((st.st_dev, st.st_ino))
+            node = self._by_key.get(key := (st.st_dev, st.st_ino))
+            if self.has_aliases(key):
+                node = bind_mounts.choose_alias(self.aliases(key), self.get(parent).fd, parent, name)
             if node is not None:
+                node.names = node.names and node.names | {(parent, name)}
                 node.parent, node.name, node.is_code = parent, name, node.regular and is_code(name, ())
                 self._add_dentry((parent, name), node.id)
 

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
+from mig.homefs import bind_mounts
 from mig.homefs.coherence.file_watches import FileWatches, add_watch
 from mig.homefs.guest import Key
 from mig.kernel import inotify, openers
@@ -69,6 +70,8 @@ class DirectoryWatcher:
         """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
         self._mounted.register(self._mount_table, select.POLLPRI)
+        self.mount_point_names = bind_mounts.mount_point_names(self._mount_table)
+        """The last components of the paths of all mount points."""
         try:
             self._watcher = inotify.Watcher()
         except OSError as e:
@@ -184,6 +187,7 @@ class DirectoryWatcher:
     def _mount_table_changed(self) -> bool:
         """Invalidate everything after a mount or unmount, for which inotify reports nothing, and return whether there was one."""
         if is_changed := bool(self._mounted.poll(0)):
+            self.mount_point_names = bind_mounts.mount_point_names(self._mount_table)
             for mount in self._mounts():
                 mount.send_invalidations(mount.all_stale())
         return is_changed

@@ -185,7 +185,7 @@ class FileReadaheadLayer:
         known, named = nodes.by_id.get(nodes.number((st.st_dev, st.st_ino)) or 0), nodes.dentry(directory.id, name)
         if not stat.S_ISREG(st.st_mode) or not _links_allow(r, st) or st.st_dev != directory.key[0]:
             return None
-        if known is not (None if named is None or named.parked else named) or (known is not None and not _is_as_sent(known, st)):
+        if known is not (None if named is None or named.parked else named) or (known and (known.names or not _is_as_sent(known, st))):
             return None
         sub = _like(r, directory, name + b"\0")
         reply = self._inner[p.LOOKUP](sub)

@@ -129,9 +129,8 @@ class HostCacheLayer:
 
     # -- revocation --------------------------------------------------------------------------------------------------------------------
 
-    def stale_names(self, directory: Key, name: bytes) -> list[bytes]:
-        """Return the invalidations for a new entry ``name`` in ``directory``, or for a change of the directory itself if that is empty."""
-        number = self._o.nodes.number(directory) or 0
+    def stale_names(self, number: int, name: bytes) -> list[bytes]:
+        """Return the invalidations for a new entry ``name`` in a directory, or for a change of the directory itself if that is empty."""
         listed = self._listings.stale(number, name)
         with self._lock:
             names = self._missing.get(number)
@@ -140,9 +139,9 @@ class HostCacheLayer:
             del self._missing[number]
         return [stale_file(number, attributes_only=True)]
 
-    def stale_directory(self, directory: Key) -> list[bytes]:
-        """Return the invalidations for any change of the names or attributes of ``directory``."""
-        return self._directories.stale(self._o.nodes.number(directory) or 0)
+    def stale_directory(self, number: int) -> list[bytes]:
+        """Return the invalidations for any change of the names or attributes of a directory."""
+        return self._directories.stale(number)
 
     def stale_open(self, key: Key) -> list[bytes]:
         """Return the invalidations for an open of, or a change to, the file ``key`` at home."""

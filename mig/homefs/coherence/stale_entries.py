@@ -64,6 +64,10 @@ class StaleEntries:
         """Return all stale entries that the host may still have cached."""
         return list(self._gone)
 
+    def has_new(self) -> bool:
+        """Return whether :meth:`new` would return any."""
+        return bool(self._new)
+
     def new(self) -> list[StaleSet]:
         """Return the stale entries added since the last call."""
         new, self._new = self._new, []

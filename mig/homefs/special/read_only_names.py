@@ -1,7 +1,8 @@
-"""A file that was passed into a sandbox for writing, which also shows it on a read-only mount (``bwrap --ro-bind / / job > log``).
+"""A file that the guest reaches both on a writable and on a read-only mount.
 
-The host has one inode for both, and home serves it through the writable mount, so that ``/dev/stdout`` can be reopened. Only a LOOKUP
-tells that a call uses the read-only name. That entry is therefore never cached, and the keeper is asked about each lookup.
+It has used both names (:mod:`mig.homefs.bind_mounts`), or the file was passed into its sandbox (``bwrap --ro-bind / / job > log``).
+The host has one inode for both, which home serves through the writable mount. Only a LOOKUP tells that a call uses the read-only name.
+That entry is therefore never cached, and the keeper is asked about each lookup.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ class ReadOnlyNameLayer:
         self._o, self._synthetic, self._ask, self._is_guest = operations, synthetic, ask, is_guest
 
     def wrap(self, table: Table) -> Table:
-        """Return ``table``, with a wrapped LOOKUP handler if the guest has such a file."""
-        if not any(self._synthetic.outside.values()):
-            return table
+        """Return ``table`` with a wrapped LOOKUP handler."""
         return table | {p.LOOKUP: partial(self._lookup, inner=table[p.LOOKUP])}
 
     def _lookup(self, r: Request, inner: Do) -> bytes | int | Deferred:
         reply = inner(r)
-        if not isinstance(reply, bytes) or not self._o.keeper_answers or not self._is_guest(r.uid) or self._o.is_toolbox(r.node):
+        if not isinstance(reply, bytes):
             return reply
         node = self._o.nodes.by_id.get(p.U64.unpack_from(reply)[0])
-        if node is None or not self._synthetic.outside.get(node.key):
+        if node is None or not (node.has_read_only_name or self._synthetic.outside.get(node.key)):
+            return reply
+        if not self._o.keeper_answers or not self._is_guest(r.uid) or self._o.is_toolbox(r.node):
             return reply
         name = b"/proc/self/fd/%d/%s" % (self._o.nodes.get(r.node).fd, p.name_at(r.body))
         return self._checked(node.id, r.pid, reply) if os.statvfs(name).f_flag & os.ST_RDONLY else reply
