@@ -109,7 +109,7 @@ class _Hider:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 _, maps = self._maps(p)
                 self.code[p] = hide_memory.first_code(maps)
-                if self.code[p] or any(m.path == uring.RING for m in maps):
+                if self.code[p] or hide_memory.lookalikes(maps) or any(m.path == uring.RING for m in maps):
                     self.pids.append(p)
                     hide_memory.write_smaps(p, hide_memory.read_areas(p), self.img_fd)
 

@@ -11,6 +11,7 @@ anonymous memory with userfaultfd, but not locked memory or huge pages: hiding t
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import re
 import struct
@@ -35,6 +36,7 @@ SEALED, ON_FAULT = "sl", "lf"
 _ENTRIES = re.compile(r"^([0-9a-f]+-.*)\n((?:[A-Z].*\n)*)", re.M)
 _ADDRESS_SPACE = 1 << 47
 _WHOLE = 64 << 20
+_UNUSED_MAJOR = 0xFFF
 
 
 class Area(NamedTuple):
@@ -131,13 +133,29 @@ def write_fakes(pid: int, areas: list[Area], directory: int, *, reads: bool) -> 
 
 
 def write_smaps(pid: int, areas: list[Area], directory: int) -> None:
-    """Write the fake smaps ``sm.PID``, without io_uring mappings and without execute permission on :func:`first_code`."""
-    code = first_code(a.mapping for a in areas)
+    """Write the fake smaps ``sm.PID``, without io_uring mappings and without execute permission on :func:`first_code`.
+
+    Each file among the :func:`lookalikes` gets a device number of its own.
+    """
+    code, alike = first_code(a.mapping for a in areas), lookalikes(a.mapping for a in areas)
     with _new(f"sm.{pid}", directory) as f:
         for a in areas:
             if a.mapping.path != uring.RING:
                 line = a.line.replace("x", "-", 1) if a.mapping.start in code else a.line
+                if minor := alike.get(a.mapping.path):
+                    line = line.replace(f" {a.mapping.dev} ", f" {_UNUSED_MAJOR:x}:{minor:02x} ", 1)
                 f.write(os.fsencode(f"{line}\n{a.flags}\n"))
+
+
+def lookalikes(mappings: Iterable[Mapping]) -> dict[str, int]:
+    """Number the paths that are shown with the same device and inode as another path just before them.
+
+    CRIU would dump such a mapping as one of the preceding file. But /proc/PID/maps shows one device for all subvolumes of a btrfs and all
+    layers of an overlay, whose inode numbers overlap.
+    """
+    pairs = itertools.pairwise(m for m in mappings if m.ino and m.path.startswith("/"))
+    paths = dict.fromkeys(b.path for a, b in pairs if a.ino == b.ino and a.path != b.path and a.dev == b.dev)
+    return {path: number for number, path in enumerate(paths, 1)}
 
 
 def first_code(mappings: Iterable[Mapping]) -> set[int]:
