@@ -112,15 +112,15 @@ class Mount:
         self.name = name
         self.handles = HandleTable()
         growth = Growth(self.handles, server.sharing, self.send_invalidations)
+        warn = partial(server.listener.warn, unreliable=False)
         self.nodes = NodeTable(
             server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth,
-            server.number_owners, self.send_invalidations, NegativeLeases(lambda until: self.renames.add(until=until)),
+            server.number_owners, self.send_invalidations, NegativeLeases(lambda until: self.renames.add(until=until)), warn,
         )  # fmt: skip
         self.fenced = False
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.invalidator = Invalidator(self.nodes.stale_for)
-        warn = partial(server.listener.warn, unreliable=False)
         self.renames = RenamedDirectories(server.ask_caller, partial(self.in_order, locked=False), self.invalidator, warn)
         self._changes, self._sharing, self._is_inherited = server.changes, server.sharing, False
         self._begin(server)
@@ -182,6 +182,8 @@ class Mount:
                 return False
             time.sleep(0.002)
         if self.fenced or not self.operations.expires_only or len(self.nodes.by_id) > parking.MAX_NODES or self._proc_links.is_any_cached:
+            return False
+        if self.nodes.collision is not None:  # a revival could confuse those files, and the next guest needs its own warning
             return False
         self._prefetch.stop()
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)

@@ -101,11 +101,12 @@ class NameOperations:
         new = component(r.body, offset + len(old) + 1)
         source, target = (r.node, old), (new_parent, new)
         moves = [(source, target), (target, source)] if flags & RENAME_EXCHANGE else [(source, target)]
+        moved, replaced = self.nodes.dentry(*source), self.nodes.dentry(*target)
         with self.nodes.renaming(source, target, moves=moves):
             syscalls.renameat2(self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
-        self.nodes.renamed(new_parent, new)
+        self.nodes.renamed(new_parent, new, moved)
         if flags & RENAME_EXCHANGE:
-            self.nodes.renamed(r.node, old)
+            self.nodes.renamed(r.node, old, replaced)
         return b""
 
     def link(self, r: Request) -> bytes:

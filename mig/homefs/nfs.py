@@ -1,23 +1,20 @@
-"""Nodes on NFS, where a descriptor is neither harmless nor a hold on its inode.
+"""Nodes on NFS, where a descriptor is not harmless.
 
 Linux does not remove a name that has any descriptor, even an ``O_PATH`` one.  It renames the file to ``.nfsXXXX`` until the last close
 (*silly rename*), so listings show it and ``rmdir`` fails.  The descriptor of any non-directory is therefore *transient*: it lasts
 only while a request uses the node, or the guest has it open.  The host's relay orders the last close before whatever follows it.
 FUSE does not report the open of a named pipe, so :mod:`mig.homefs.special.home_only` holds those that the guest may have open.
-
-Another client can delete a file in spite of a descriptor, and the server may give its inode number to the next one.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import threading
 import time
 
 from mig.homefs.node import Node
-from mig.kernel import libc, procfs
+from mig.kernel import procfs
 
 RETRY_S = 1.0
 """Seconds for which a name stays contended after a request has found it replaced, and for which its lookup then holds the file.
@@ -61,12 +58,3 @@ class Holds:
 def is_silly_renamed(fd: int) -> bool:
     """Return whether the name of ``fd``, which is on NFS, was removed and lasts only until the file is closed."""
     return _SILLY.search(os.fsencode(procfs.readlink(f"/proc/self/fd/{fd}"))) is not None
-
-
-def is_deleted(fd: int) -> bool:
-    """Return whether the server no longer has the file ``fd``."""
-    try:
-        libc.size(f"/proc/self/fd/{fd}", cached=False)
-    except OSError as e:
-        return e.errno in (errno.ESTALE, errno.ENOENT)
-    return False

@@ -94,6 +94,7 @@ class Node:
     used: int = 0
     birth: int = p.UNKNOWN_BIRTH  # until the host asks for birth times
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
+    is_remote: bool = False  # on a network or FUSE file system
     is_on_nfs: bool = False
     is_transient: bool = False  # its descriptor: mig.homefs.nfs
     user: FileIds | None = None  # for a server that squashes root: the credentials of its last open, or on NFS of a lookup while closed

@@ -10,11 +10,11 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Collection
 
-from mig.homefs import bind_mounts, nfs, threads
+from mig.homefs import bind_mounts, identity, nfs, threads
 from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
 from mig.homefs.parking import ParkedNodes, may_linger, permanent_mounts
-from mig.kernel import handles, openers, syscalls
+from mig.kernel import openers, syscalls
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -36,10 +36,12 @@ class NodeIndex:
         st = os.fstat(root_fd)
         key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers(owners)
         root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
-        root.is_on_nfs = openers.filesystem(root_fd) == openers.NFS
+        _classify(root)
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}
-        self._aliases: dict[tuple[int, int], list[Node]] = {}  # all nodes of each directory that has several; never changed in place
+        self._aliases: dict[tuple[int, int], list[Node]] = {}  # all nodes of each key that has several; never changed in place
+        self.collision: tuple[str, str] | None = None
+        """The paths of the first two different files that have had the same key at once."""
         self._parked = ParkedNodes()
         self._max_open = max_open
         self._open = 1
@@ -94,24 +96,31 @@ class NodeIndex:
             self._holds.for_retry.add(node)
             threads.start("retry", self.let_go, node, after_s=nfs.RETRY_S)
 
-    def _find(self, fd: int, st: os.stat_result) -> Node | None:
-        """Return the node of the file ``fd``, if any.  That of a deleted file with its inode number is parked for good.  Needs the lock."""
-        node = self._by_key.get((st.st_dev, st.st_ino))
-        if node is None or (node.fd >= 0 and not node.is_on_nfs) or _is_file_of(node, fd, st):
-            return node
-        if node.fd >= 0 and not nfs.is_deleted(node.fd):  # with subtree_check, each link has its own handle
-            return node
-        for alias in self.aliases(node.key):
-            self._unindex(alias)
-            alias.parked = True
-        return None
+    def _find(self, fd: int, st: os.stat_result, parent: int, name: bytes) -> list[Node]:
+        """Return the nodes of the file ``fd``, which was found as ``name`` in ``parent``.  Needs the lock.
+
+        Those of a deleted file with its inode number are parked for good.
+        """
+        found = []
+        for node in self.aliases((st.st_dev, st.st_ino)):
+            if node.fd < 0 and node.is_remote and not node.is_on_nfs and (node.parent, node.name) != (parent, name):
+                with contextlib.suppress(OSError):  # its handle is valid only while it is open
+                    self._reopen(node)
+            if (node.fd >= 0 and not node.is_remote) or identity.is_file_of(node, fd, st):
+                found.append(node)
+            elif node.id != ROOT_ID and (node.fd < 0 or identity.is_deleted(node.fd)):
+                self._unindex(node)
+                node.parked = True
+            elif self.collision is None and identity.is_another_file(node, st):
+                self.collision = self.known_path(node.id), self._path(parent, name)
+        return found
 
     def aliases(self, key: tuple[int, int]) -> list[Node]:
-        """Return the nodes of the file ``key``.  Only a directory can have several (:mod:`mig.homefs.bind_mounts`)."""
+        """Return the nodes of the file ``key``.  For why it can have several, see :mod:`.bind_mounts` and :mod:`.identity`."""
         return [] if (node := self._by_key.get(key)) is None else self._aliases.get(key) or [node]
 
     def has_aliases(self, key: tuple[int, int]) -> bool:
-        """Return whether the directory ``key`` has several nodes."""
+        """Return whether the file ``key`` has several nodes."""
         return key in self._aliases
 
     def _indexed(self) -> list[Node]:
@@ -162,9 +171,11 @@ class NodeIndex:
             node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
             node.regular, node.socket, node.host_size = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode), st.st_size
             self._next += 1
-        above = self.by_id.get(parent)
-        node.is_on_nfs = above.is_on_nfs if above is not None and above.key[0] == key[0] else openers.filesystem(fd) == openers.NFS
-        node.identity = _identity(node, fd) if node.is_on_nfs else b""
+        if (above := self.by_id.get(parent)) is not None and above.key[0] == key[0]:
+            node.is_remote, node.is_on_nfs = above.is_remote, above.is_on_nfs
+        else:
+            _classify(node)
+        node.identity = identity.lasting(node, fd) if node.is_on_nfs else b""
         node.is_transient = node.is_on_nfs and not stat.S_ISDIR(st.st_mode)
         self.by_id[node.id] = node
         if first is None:
@@ -294,7 +305,7 @@ class NodeIndex:
         if stat.S_ISDIR(node.passable[0]):  # after a rename, only this tells it from an alias
             with contextlib.suppress(OSError):
                 node.mount = node.mount or bind_mounts.mount_id(fd)
-        node.identity = node.identity or _identity(node, fd)
+        node.identity = node.identity or identity.lasting(node, fd)
         os.close(fd)
         self._open -= 1
 
@@ -316,31 +327,20 @@ class NodeIndex:
             self._count_open(node)
 
 
+def _classify(node: Node) -> None:
+    kind = openers.filesystem(node.fd)
+    node.is_remote, node.is_on_nfs = kind in openers.REMOTE, kind == openers.NFS
+
+
 def _open_again(node: Node, directory: int) -> int:
     """Return a new descriptor for ``node``, or -1 if its name no longer leads to it."""
     with contextlib.ExitStack() as unless_found:
         try:
             unless_found.callback(os.close, fd := os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory))
-            if _is_file_of(node, fd, os.stat(fd)):
+            if identity.is_file_of(node, fd, os.stat(fd)):
                 unless_found.pop_all()
                 return fd
         except OSError as e:
             if e.errno not in (errno.ENOENT, errno.ESTALE):
                 raise
     return -1
-
-
-def _is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
-    is_alike = (st.st_dev, st.st_ino) == node.key and stat.S_IFMT(st.st_mode) == stat.S_IFMT(node.passable[0])
-    return is_alike and _identity(node, fd) == node.identity
-
-
-def _identity(node: Node, fd: int) -> bytes:
-    """Return the file handle of ``fd``, which has its inode's generation.  Without a stable one, a symbolic link's target must do."""
-    with contextlib.suppress(OSError):
-        if node.is_on_nfs or openers.filesystem(fd) in openers.OWN:
-            return handles.of(fd)
-    with contextlib.suppress(OSError):
-        if stat.S_ISLNK(node.passable[0]):
-            return os.readlink(b"", dir_fd=fd)
-    return b""

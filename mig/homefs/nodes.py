@@ -46,13 +46,15 @@ class NodeTable(CachedMetadata):
         owners: NumberOwners,
         notify: Callable[[list[bytes]], None],
         negatives: NegativeLeases,
+        warn: Callable[[str], None],
     ) -> None:
-        """``standing`` returns the cache mode of a file that the guest has open, and ``notify`` sends invalidations."""
+        """``standing`` returns the cache mode of a file that the guest has open, ``notify`` sends invalidations, ``warn`` warnings."""
         super().__init__(root_fd, max_open, owners, validity, changes, notify, negatives)
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._cache_mode = standing
         self._sends_births = False
+        self._warn, self._has_warned = warn, False
         self.growth, self.entry_credit = growth, EntryCredit()
         self.own_pipes: set[tuple[int, int]] = set()
         """Named pipes that the guest has made or brought along; the names of others are not cached
@@ -166,10 +168,11 @@ class NodeTable(CachedMetadata):
         self._watch_links(fd, st, name)
         is_read_only = False
         with self._lock:
-            node, is_given = self._find(fd, st), pinned or key in self._synthetic.outside
-            if node is not None and not is_given:
+            found = self._find(fd, st, parent, name) if key in self._by_key else []
+            node = found[0] if found else None
+            if node is not None and not pinned and key not in self._synthetic.outside:
                 if stat.S_ISDIR(st.st_mode):
-                    node = bind_mounts.choose_alias(self.aliases(key), fd, parent, name)
+                    node = bind_mounts.choose_alias(found, fd, parent, name)
                 elif node.parent != parent or node.name != name:
                     is_read_only = self._add_name(node, fd, parent, name)
             if node is None:
@@ -204,6 +207,10 @@ class NodeTable(CachedMetadata):
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
         if node.has_read_only_name and self._stale.has_new():
             self._notify([])
+        if self.collision is not None and not self._has_warned:
+            self._has_warned = True
+            what = "{} and {} are different files with the same inode number, because of their file server".format(*self.collision)
+            self._warn(f"{what}; locks, moves and checkpoints may confuse such files, so check its results, or run it at home (mosrun -h)")
         self._raise_size(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)

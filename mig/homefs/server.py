@@ -304,11 +304,11 @@ class HomeServer:
 
     def is_cached(self, key: Key) -> bool:
         """Return whether any host may have pages or attributes of this file cached."""
-        return any(m.nodes.cached_id(key) is not None for m in self.mounts())
+        return any(m.nodes.cached_ids(key) for m in self.mounts())
 
     def invalidate(self, key: Key, then: Callable[[], None]) -> None:
         """Invalidate a file's cache on every host, and call ``then`` when all have acknowledged."""
-        told = [(m, node) for m in self.mounts() if (node := m.nodes.cached_id(key)) is not None]
+        told = [(m, node) for m in self.mounts() for node in m.nodes.cached_ids(key)]
         if not told:
             return then()
         left = iter(range(len(told) - 1, -1, -1))  # next() is atomic: hosts answer in threads of their own

@@ -142,10 +142,9 @@ class CachedMetadata(NodeIndex):
     def _ownership(self, node: Node, st: os.stat_result) -> tuple[int, int, int, int]:
         return st.st_mode, st.st_uid, st.st_gid, st.st_nlink - self._validity.hidden.get(node.key, 0)
 
-    def cached_id(self, key: tuple[int, int]) -> int | None:
-        """Return the node id of the file ``key`` if the host may have cached its pages or attributes."""
-        node = self._by_key.get(key)
-        return node.id if node is not None and (node.read or node.attrs_until) else None
+    def cached_ids(self, key: tuple[int, int]) -> list[int]:
+        """Return the nodes of the file ``key`` of which the host may have cached pages or attributes."""
+        return [node.id for node in self.aliases(key) if node.read or node.attrs_until]
 
     @contextlib.contextmanager
     def renaming(self, *names: Name, moves: Sequence[tuple[Name, Name]] = ()) -> Iterator[None]:
@@ -265,12 +264,12 @@ class CachedMetadata(NodeIndex):
 
     def stale_file(self, key: tuple[int, int], *, is_watched: bool) -> list[bytes]:
         """Return the invalidations for an event of a file's own watch, or for the end of that."""
+        out = []
         with self._lock:
-            node = self._by_key.get(key)
-            if node is None or not node.attrs_until:
-                return []
-            st = self._stat(node) if is_watched else None
-            return self._stale_attributes(node, st, time.monotonic())
+            for node in self.aliases(key):
+                if node.attrs_until:
+                    out += self._stale_attributes(node, self._stat(node) if is_watched else None, time.monotonic())
+        return out
 
     def _stale_way(self, directory: Node) -> list[bytes]:
         """Return the invalidations for all paths through ``directory`` if its permissions have changed.
@@ -324,16 +323,15 @@ class CachedMetadata(NodeIndex):
                     out += self._misname([name], self._entries.mark_stale(name), time.monotonic())
         return out
 
-    def renamed(self, parent: int, name: bytes) -> None:
-        """Record a file's new name after the guest renamed it, because reopening the descriptor needs it."""
+    def renamed(self, parent: int, name: bytes, moved: Node | None) -> None:
+        """Record the new name of a file that the guest has renamed, for reopening it.  The host's kernel takes it for ``moved``."""
         try:
             st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
         except OSError:
             return  # gone again already: nothing to note
         with self._lock:
-            node = self._by_key.get(key := (st.st_dev, st.st_ino))
-            if self.has_aliases(key):
-                node = bind_mounts.choose_alias(self.aliases(key), self.get(parent).fd, parent, name)
+            key = st.st_dev, st.st_ino
+            node = moved if moved in self.aliases(key) else None if self.has_aliases(key) else self._by_key.get(key)
             if node is not None:
                 node.names = node.names and node.names | {(parent, name)}
                 node.parent, node.name, node.is_code = parent, name, node.regular and is_code(name, ())

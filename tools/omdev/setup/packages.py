@@ -38,7 +38,10 @@ GROUPS: dict[str, Signs] = {
         "python3-prometheus-client": "",
     },
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
-    "thorough": {"chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3", "dnsmasq-base": "dnsmasq"},
+    "thorough": {
+        "chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3", "dnsmasq-base": "dnsmasq",
+        "bindfs": "bindfs",
+    },  # fmt: skip
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {
         "mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh", "dnsmasq-base": "dnsmasq",

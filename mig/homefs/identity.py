@@ -1,0 +1,66 @@
+"""Tell whether a file with a node's device and inode number is that node's file.
+
+On a local file system the node's descriptor guarantees that.  On a network or FUSE file system the number can pass to a new file in spite
+of it, and two files can have it at once, as in an export of btrfs subvolumes.  A FUSE daemon that works by paths also gives each hard link
+an inode of its own, which ends with that name.  File handles tell all of these apart, and each gets a node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+
+from mig.homefs.node import Node
+from mig.kernel import handles, libc, openers
+
+
+def lasting(node: Node, fd: int) -> bytes:
+    """Return the file handle of ``fd``, which has its inode's generation.  Without a stable one, a symbolic link's target must do."""
+    with contextlib.suppress(OSError):
+        if node.is_on_nfs or openers.filesystem(fd) in openers.OWN:
+            return handles.of(fd)
+    with contextlib.suppress(OSError):
+        if stat.S_ISLNK(node.passable[0]):
+            return os.readlink(b"", dir_fd=fd)
+    return b""
+
+
+def is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
+    """Return whether ``fd``, which has the attributes ``st``, is the file of a ``node`` that is closed or remote."""
+    if (st.st_dev, st.st_ino) != node.key or stat.S_IFMT(st.st_mode) != stat.S_IFMT(node.passable[0]):
+        return False
+    if node.fd < 0 or node.is_on_nfs:
+        return lasting(node, fd) == node.identity
+    try:
+        return handles.of(fd) == handles.of(node.fd)
+    except OSError:
+        return _has_same_path(fd, node.fd) or not is_deleted(node.fd)
+
+
+def _has_same_path(one: int, other: int) -> bool:
+    try:
+        return os.readlink(f"/proc/self/fd/{one}") == os.readlink(f"/proc/self/fd/{other}")
+    except OSError:  # it is too long
+        return False
+
+
+def is_deleted(fd: int) -> bool:
+    """Return whether the server no longer has the file ``fd``."""
+    try:
+        libc.size(f"/proc/self/fd/{fd}", cached=False)
+    except OSError as e:
+        return e.errno in (errno.ESTALE, errno.ENOENT, errno.EIO)  # FUSE marks an inode whose type has changed as bad
+    return False
+
+
+def is_another_file(node: Node, st: os.stat_result) -> bool:
+    """Return whether ``node`` and another inode with its number, which has the attributes ``st``, cannot be links to one file."""
+    try:
+        known = os.stat(node.fd)
+    except OSError:
+        return False
+    if (known.st_dev, known.st_ino) != node.key or not known.st_nlink:
+        return False  # its path has got a new file, or it has no name
+    return stat.S_ISDIR(st.st_mode) or stat.S_ISDIR(known.st_mode) or max(known.st_nlink, st.st_nlink) == 1
