@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import stat
 from collections.abc import Collection
 
 from mig.inspect import open_files
+from mig.inspect.process import mapped_file
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
@@ -143,14 +143,18 @@ class OutsideHolders:
         return not (ours and theirs) or ours == theirs
 
     def _scan_maps(self) -> None:
+        numbers = {b" %d " % ino for _, ino in self._memory | self._read_only}
         for pid in process_scan.pids(self._inside):
             try:
-                with open(f"/proc/{procfs.live_thread(pid)}/maps", "rb") as f:
+                with open(f"/proc/{(tid := procfs.live_thread(pid))}/maps", "rb") as f:
                     text = f.read()
-                for device, ino in self._memory | self._read_only:
-                    name = b"%02x:%02x %d " % (*device, ino)
-                    if name in text and ((device, ino) in self._memory or re.search(rb"w.s \S+ " + name, text)):
-                        self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
+                present, shared = {int(number) for number in numbers if number in text}, set()
+                for v in map(procfs.parse_mapping, os.fsdecode(text).split("\n")[:-1]) if present else ():
+                    file = mapped_file(tid, v) if v.ino in present else None
+                    if file is not None and (file in self._memory or (file in self._read_only and v.perms[1::2] == "ws")):
+                        shared.add(file)
+                for file in shared:
+                    self.mapped.setdefault(file, []).append(Holder(pid, procfs.comm(pid)))
             except OSError:
                 continue  # it ended, or is not ours to look at
 

@@ -14,7 +14,7 @@ from mig import kernel_files, paths, process_names
 from mig.inspect import sockets
 from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
-from mig.inspect.snapshot import Mapping, Member, OpenFile
+from mig.inspect.snapshot import FileKey, Mapping, Member, OpenFile
 from mig.kernel import as_owner, libc, openers, procfs, uring
 from mig.kernel.tty_devices import device_of
 from mig.messages import semaphores
@@ -255,12 +255,21 @@ def _mappings(pid: int) -> list[Mapping]:
             with contextlib.suppress(OSError):  # unmapped meanwhile, or a kernel without map_files for us: then it is not too large
                 s = os.stat(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
                 disk, set_id = s.st_blocks * 512 if stat.S_ISREG(s.st_mode) and not shared else 0, bool(s.st_mode & SET_ID)
-        major, _, minor = v.dev.partition(":")
         key = v.path, v.ino
         writable = "w" in v.perms or (key in out and out[key].writable)
         sealed = shared and v.path.startswith("/memfd:") and _is_sealed(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
-        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed, set_id, _is_semaphore(pid, v))
+        out[key] = Mapping(v.path, shared, writable, *mapped_file(pid, v), disk, sealed, set_id, _is_semaphore(pid, v))
     return list(out.values())
+
+
+def mapped_file(pid: int, v: procfs.Mapping) -> FileKey:
+    """Return the identity of a mapping's file. /proc/PID/maps shows another device than stat(2) on btrfs and on some overlays."""
+    try:
+        device, _ = libc.identity(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
+    except OSError:  # unmapped meanwhile, or closed to us
+        major, _, minor = v.dev.partition(":")
+        return (int(major, 16), int(minor, 16)), v.ino
+    return (os.major(device), os.minor(device)), v.ino
 
 
 def _is_semaphore(pid: int, v: procfs.Mapping) -> bool:

@@ -13,7 +13,7 @@ from mig.kernel.tty_devices import DEV_PTMX
 from mig.records import record
 
 FileKey = tuple[tuple[int, int], int]
-"""A file's identity as /proc/PID/maps shows it: (major, minor), inode."""
+"""A file's identity as stat(2) shows it: (major, minor), inode."""
 
 
 @record(frozen=True)

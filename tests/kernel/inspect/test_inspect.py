@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import mmap
 import os
 import pty
 import signal
@@ -18,7 +19,7 @@ from typing import Any
 import pytest
 
 from mig import paths
-from mig.inspect import backlog, facts, outside_holders, own_sockets, sockets
+from mig.inspect import backlog, facts, outside_holders, own_sockets, process, sockets
 from mig.inspect.facts import gather
 from mig.kernel import procfs, uring
 from tests.support.kernel.inspection import eventually, reasons_of, running
@@ -526,3 +527,25 @@ def test_an_ordinary_users_process() -> None:
     finally:
         p.kill()
         p.wait()
+
+
+def test_shared_mappings_are_matched_by_the_device_that_stat_shows(tmp_path: Path) -> None:
+    """/proc/PID/maps shows another one on btrfs, and on an overlay of several file systems."""
+    layers = "mkdir a b m; mount -t tmpfs tmpfs a; mount -t tmpfs tmpfs b; mkdir b/u b/w"
+    script = f"set -e; {layers}; mount -t overlay -o lowerdir=a,upperdir=b/u,workdir=b/w,xino=off overlay m; echo data > m/file"
+    code = f"""
+assert not libc.unshare(0x20000) and not os.system({f"mount --make-rprivate /; {script}"!r})
+fd = os.open('m/file', os.O_RDWR)
+assert libc.mmap(None, 4096, 3, mmap.MAP_SHARED, fd, ctypes.c_long(0)) != -1
+os.close(fd)"""
+    with running(code, cwd=tmp_path) as p, open(path := f"/proc/{p.pid}/cwd/m/file", "r+b") as file:
+        os.unlink(path)
+        member = process.member(p.pid, procfs.status(p.pid), guest=False, diag=sockets.UnixDiag(p.pid))
+
+        def holders() -> set[tuple[int, bool]]:
+            found = outside_holders.OutsideHolders([member], [p.pid], guest=False).mapped
+            return {(holder.pid, holder.fd >= 0) for each in found.values() for holder in each}
+
+        assert holders() == {(os.getpid(), True)}
+        with mmap.mmap(file.fileno(), 0):
+            assert holders() == {(os.getpid(), True), (os.getpid(), False)}
