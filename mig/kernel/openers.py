@@ -44,10 +44,13 @@ OWN = {
 }  # fmt: skip
 """The local file systems, by :func:`filesystem` magic: only this kernel changes them, so it reports every change of a name."""
 REMOTE = {
-    NFS: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
-    0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
+    NFS: ("nfs", "nfs4"), 0xFF534D42: ("cifs",), 0xFE534D42: ("smb3",), 0x517B: ("smbfs",), 0x01021997: ("9p",),
+    0x65735546: ("fuse", "virtiofs"), 0x00C36400: ("ceph",), 0x5346414F: ("afs",), 0x6B414653: ("afs",), 0x47504653: ("gpfs",),
+    0x0BD00BD0: ("lustre",), 0x7461636F: ("ocfs2",), 0x01161970: ("gfs2",), 0x19830326: ("beegfs",), 0xAAD7AAEA: ("panfs",),
+    0x18031977: ("wekafs",), 0xBEEFDEAD: ("cvfs",), 0xA501FCF5: ("vxfs",), 0x73757245: ("coda",), 0x20030528: ("pvfs2",),
+    0x786F4256: ("vboxsf",),
 }  # fmt: skip
-"""Network and cluster file systems, whose changes by other machines this kernel does not report (statfs(2), f_type)."""
+"""Network and cluster file systems, whose changes by other machines this kernel does not report: magic, and types in the mount table."""
 BROKEN = signal.SIGRTMIN + 7
 """The signal for a lease break. It must be blocked in every thread, because :func:`signals` reads it."""
 

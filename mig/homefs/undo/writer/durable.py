@@ -13,12 +13,12 @@ import threading
 from pathlib import Path
 
 from mig.homefs.undo import files
-from mig.kernel import syscalls
+from mig.kernel import openers, syscalls
 from mig.kernel.mounts import unescape
 
 log = logging.getLogger(__name__)
 
-REMOTE = ("nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "afs", "gfs2", "ocfs2", "autofs", "fuse")
+REMOTE = frozenset({"autofs"}).union(*openers.REMOTE.values())
 """File system types that are never synced as a whole, because that could hang forever if their server is gone."""
 
 _NOTE = "safe-"
