@@ -389,6 +389,14 @@ class Mount:
         """Return invalidations for everything that may be stale."""
         return self._host_cache.all_stale() + self.nodes.all_stale() + self.nodes.covered(self._changes.mount_point_names)
 
+    def lost_events(self) -> list[bytes]:
+        """Like :meth:`all_stale`, after inotify's queue has overflowed.  Any directory may have got another name or other permissions."""
+        stale = self.all_stale()
+        for directory in self.nodes.directories():
+            stale += self.nodes.stale(directory.id, b"", renamed=False)
+            self.moved(directory.key)
+        return stale
+
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
         self.invalidator.notify(messages)

@@ -123,6 +123,11 @@ class NodeIndex:
         """Return whether the file ``key`` has several nodes."""
         return key in self._aliases
 
+    def directories(self) -> list[Node]:
+        """Return the nodes of all directories that are not parked."""
+        with self._lock:
+            return [node for node in self._indexed() if stat.S_ISDIR(node.passable[0])]
+
     def _indexed(self) -> list[Node]:
         """Return the nodes that are not parked.  Needs the lock."""
         return [*self._by_key.values(), *(node for nodes in self._aliases.values() for node in nodes[1:])]

@@ -163,8 +163,10 @@ class NodeTable(CachedMetadata):
             os.close(fd)
             raise
         key = (st.st_dev, st.st_ino)
-        if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
-            st = os.stat(fd)
+        if stat.S_ISDIR(st.st_mode):  # only its own watch reports a change of its times
+            is_pinned = (node := self._by_key.get(key)) is not None and node.fd >= 0 and not node.is_remote
+            if self._changes.watch(key, fd, may_be_new=not is_pinned):
+                st = os.stat(fd)
         self._watch_links(fd, st, name)
         is_read_only = False
         with self._lock:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.faults.helpers import helpers
+from tests.support.kernel.lost_events import overflow
 from tests.support.lab.helpers import servant
 from tests.support.lab.pair import Pair
 
@@ -38,6 +39,19 @@ def test_the_news_does_not_overtake_the_rename(lab: Any, way: str, uid: int) -> 
             assert p.there(f"[print(0), {wait}, os.getcwd(), os.readlink('../name')][2:]") == 0
             assert s.ask(f"[os.rename('{old}/work', '{new}/work'), {say}, hear()][2]") == [f"{top}/{new}/work", str(new)], i
         p.end()
+        s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_rename_among_lost_events_is_followed(lab: Any) -> None:
+    with servant(lab) as s:
+        top = f"/tmp/renamed-{s.pid}"
+        s.do(f"os.makedirs('{top}/old/work'); os.mkdir('{top}/new'); os.chdir('{top}/old/work')")
+        s.move("n2")
+        (server,) = [h.pid for h in helpers(lab) if (h.node, h.kind, h.guest) == ("n1", "mig.agent.fileserver", s.pid)]
+        with overflow(server, at_home := lab.path("n1", top)):
+            os.rename(at_home / "old/work", at_home / "new/work")
+        assert s.ask("os.getcwd()") == f"{top}/new/work"
         s.do(f"import shutil; shutil.rmtree('{top}')")
 
 

@@ -316,8 +316,8 @@ class CachedMetadata(NodeIndex):
         """Return the invalidations for the directories with one of these ``names`` that have been mounted on themselves."""
         out = []
         with self._lock:
-            for node in self._indexed():
-                above = self.by_id.get(node.parent) if node.name in names and stat.S_ISDIR(node.passable[0]) else None
+            for node in self.directories():
+                above = self.by_id.get(node.parent) if node.name in names else None
                 if above is not None and not node.is_covered and bind_mounts.is_covered(node, above):
                     node.is_covered, name = True, (node.parent, node.name)
                     out += self._misname([name], self._entries.mark_stale(name), time.monotonic())

@@ -43,6 +43,7 @@ class WatchedMount(Protocol):
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
     def moved(self, directory: Key) -> None: ...
     def all_stale(self) -> list[bytes]: ...
+    def lost_events(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
 
 
@@ -91,9 +92,12 @@ class DirectoryWatcher:
         """Return whether every change in ``directory`` is reported, which is true only on local file systems."""
         return directory in self._reliable
 
-    def watch(self, directory: Key, fd: int) -> bool:
-        """Watch the directory open as ``fd``, before its attributes or an entry are sent to a host.  Returns whether the watch is new."""
-        if directory in self._directories or self._watcher is None:
+    def watch(self, directory: Key, fd: int, *, may_be_new: bool = False) -> bool:
+        """Watch the directory open as ``fd``, before its attributes or an entry are sent to a host.  Returns whether the watch may be new.
+
+        ``may_be_new``: no descriptor has kept its inode number, so a known watch may be that of a deleted directory.
+        """
+        if (directory in self._directories and not may_be_new) or self._watcher is None:
             return False
         with self._lock:
             try:
@@ -103,6 +107,7 @@ class DirectoryWatcher:
             except OSError as e:
                 log.debug("%s is not watched: %s", directory, e)
                 watch = -1
+                self._reliable.discard(directory)
             self._directories[directory] = watch
             self._watches[watch] = directory
         return True
@@ -220,7 +225,7 @@ class DirectoryWatcher:
             elif mask & inotify.IN_Q_OVERFLOW:
                 self.files.end_all()
                 for mount, stale in zip(mounts, out, strict=True):
-                    stale += mount.all_stale()
+                    stale += mount.lost_events()
             elif (file := self.files.heard(event)) is not None:
                 for mount, stale in zip(mounts, out, strict=True):
                     stale += mount.used(file, is_watched=not mask & (inotify.IN_OPEN | inotify.IN_IGNORED))
