@@ -334,6 +334,8 @@ class DestinationKeeper(KeeperBase):
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw, self.semaphores.hand_over)
         locks.close()
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
+        if locks.warning:
+            self.notices.append(home.Notice(kind="error", text=locks.warning, prints=True))
         await self._answer_go(self.guest.pid, helpers)
 
     async def _restore(self) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:

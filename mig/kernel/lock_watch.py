@@ -6,9 +6,13 @@ that moment may be released again before anybody can look, but it passes a trace
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import fcntl
 import logging
 import os
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Iterator
 
 from mig.kernel import filelocks, procfs, tracepoints
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, Lock
@@ -20,7 +24,7 @@ _EVENT = "filelock/posix_lock_inode"
 _RANGES = 32
 """The number of ranges that fit into one filter."""
 _PAGES = 16
-"""Room for some 500 hits. The handover of a range causes six."""
+"""Room for some 500 hits. The frozen owner causes up to four for each range, and the filter omits those of this process."""
 _File = tuple[int, int]
 """A device and an inode number, as the tracepoint shows them."""
 
@@ -28,45 +32,69 @@ _File = tuple[int, int]
 class LockWatch:
     """A watch on the write locks among ``locks``, each with the descriptor of process ``holder`` that has it now.
 
-    The locks that this process and ``owner`` take do not count. If the watch is incomplete, ``failure`` says why. Many files share an
-    event, because the kernel evaluates the filters of all events at each hit.
+    The locks that this process and ``owner`` take do not count. If the watch cannot be set up, ``failure`` is a warning for the user. Many
+    files share an event, because the kernel evaluates the filters of all events at each hit.
     """
 
     def __init__(self, holder: int, locks: Iterable[tuple[int, Lock]], owner: int) -> None:
         ranges = [(fd, lock) for fd, lock in locks if lock[0] == F_WRLCK]
         self.failure = ""
-        self._own = os.getpid(), owner
+        self._owner = owner
         self._paths = {fd: procfs.readlink(f"/proc/{holder}/fd/{fd}") for fd in dict(ranges)}  # of those that are still watched
         self._breached: set[int] = set()
         self._recorders: list[tuple[Recorder, dict[int, _File]]] = []
+        if not ranges:
+            return
         try:
             files = {fd: _file(holder, fd) for fd in self._paths}
-            for some in (ranges[at : at + _RANGES] for at in range(0, len(ranges), _RANGES)):
-                condition = _condition((files[fd], lock) for fd, lock in some)
-                recorder = Recorder(_EVENT, condition, ["s_dev", "i_ino"], pages=_PAGES, keeps_first=True)
-                self._recorders.append((recorder, {fd: files[fd] for fd, _ in some}))
+            with _global_pid() as own:
+                for some in (ranges[at : at + _RANGES] for at in range(0, len(ranges), _RANGES)):
+                    condition = _condition(((files[fd], lock) for fd, lock in some), own)
+                    recorder = Recorder(_EVENT, condition, ["s_dev", "i_ino"], pages=_PAGES, keeps_first=True)
+                    self._recorders.append((recorder, {fd: files[fd] for fd, _ in some}))
         except OSError as e:
-            self._fail(ranges[len(self._recorders) * _RANGES][0], str(e))
+            what = f"its write lock on {self._paths[ranges[len(self._recorders) * _RANGES][0]]}"
+            self.failure = f"its home cannot check that {what} stays exclusive during a move ({e}); run mosctl doctor there"
+            log.warning("%s", self.failure)
 
     def finish(self, fds: Iterable[int] | None = None) -> list[str]:
-        """Stop watching these descriptors, or all. Return a message for each of whose locks another process has got a part."""
-        for recorder, files in self._recorders:
-            self._read(recorder, files)
+        """Stop watching these descriptors, or all. Return a message for each of whose locks another process has got a part, and for each
+        overflow of a buffer that may hide this.
+        """
+        overflows = [message for recorder, files in self._recorders if (message := self._read(recorder, files))]
         ended = {fd: self._paths.pop(fd) for fd in list(self._paths if fds is None else fds) if fd in self._paths}
         while self._recorders and not self._paths:
             self._recorders.pop()[0].close()
-        return [f"another process got a part of its write lock on {ended[fd]} during a move" for fd in ended if fd in self._breached]
+        breached = [path for fd, path in ended.items() if fd in self._breached]
+        return [f"another process got a part of its write lock on {path} during a move" for path in breached] + overflows
 
-    def _read(self, recorder: Recorder, files: dict[int, _File]) -> None:
+    def _read(self, recorder: Recorder, files: dict[int, _File]) -> str:
+        """Record the new breaches. Return a message if some may be missing, or else ""."""
         hits, is_overrun = recorder.take()
-        for device, inode in {hit.values for hit in hits if hit.pid not in self._own}:  # only their low 32 bits
+        for device, inode in {hit.values for hit in hits if hit.pid != self._owner}:  # only their low 32 bits
             self._breached.update(fd for fd, file in files.items() if not (file[0] ^ device | file[1] ^ inode) & 0xFFFFFFFF)
-        if is_overrun and (unsure := (files.keys() & self._paths.keys()) - self._breached):
-            self._fail(min(unsure), "too many locks were taken meanwhile")
+        if not is_overrun or not (unsure := (files.keys() & self._paths.keys()) - self._breached):
+            return ""
+        what = self._paths[min(unsure)] + " or another file" * (len(unsure) > 1)
+        return f"another process may have got a part of its write lock on {what} during a move (too many locks were taken to check)"
 
-    def _fail(self, fd: int, why: str) -> None:
-        self.failure = f"its home cannot check that its write lock on {self._paths[fd]} stays exclusive during a move ({why})"
-        log.warning("%s", self.failure)
+
+@contextlib.contextmanager
+def _global_pid() -> Iterator[int]:
+    """Yield this process's PID in the initial namespace, which filters compare. In a container, only a tracepoint shows it.
+
+    The event stays open for the block, because no other can be opened while a tracepoint's last one is being closed.
+    """
+    with contextlib.closing(Recorder(_EVENT, "ret == 0", [_field("pid")], thread=threading.get_native_id(), pages=1)) as recorder:
+        with open(os.memfd_create("lock-watch"), "rb", buffering=0) as file:
+            fcntl.lockf(file, fcntl.LOCK_SH)
+        if not (hits := recorder.take()[0]):
+            raise OSError(errno.ENODATA, f"{_EVENT} records nothing")
+        yield hits[0].values[0]
+
+
+def _field(name: str) -> str:
+    return name if tracepoints.has_field(_EVENT, name) else f"fl_{name}"  # renamed in Linux 6.9
 
 
 def _file(pid: int, fd: int) -> _File:
@@ -74,7 +102,6 @@ def _file(pid: int, fd: int) -> _File:
     return tracepoints.kernel_device(os.makedev(int(major, 16), int(minor, 16))), int(inode)
 
 
-def _condition(ranges: Iterable[tuple[_File, Lock]]) -> str:
-    kind = "type" if tracepoints.has_field(_EVENT, "type") else "fl_type"  # renamed in Linux 6.9
+def _condition(ranges: Iterable[tuple[_File, Lock]], but_pid: int) -> str:
     each = (f"(i_ino=={inode} && s_dev=={device} && fl_start<={end} && fl_end>={start})" for (device, inode), (_, start, end) in ranges)
-    return f"ret == 0 && {kind} != {F_UNLCK} && ({' || '.join(each)})"
+    return f"ret == 0 && {_field('pid')} != {but_pid} && {_field('type')} != {F_UNLCK} && ({' || '.join(each)})"

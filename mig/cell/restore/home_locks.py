@@ -55,6 +55,8 @@ class HomeLocks:
         self._transfers: list[LockTransfer] = []
         self.lost: list[str] = []
         """A sentence for each lock whose handover failed."""
+        self.warning = ""
+        """A sentence if the handover could not be watched."""
         if rows := [r for r in rows if "at" in r]:  # an older agent has let go of them
             self._match(img, list(rows), owner)
 
@@ -99,6 +101,7 @@ class HomeLocks:
         """Add to :attr:`lost` if another process gets a part of the write locks among ``records`` while they pass to ``pid``."""
         ours = {p.taker: p.fd for p in records}
         watch = LockWatch(os.getpid(), [(ours[p.taker], p.lock) for p in records], pid)
+        self.warning = self.warning or watch.failure
         try:
             yield
         finally:

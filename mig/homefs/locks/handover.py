@@ -165,7 +165,7 @@ class GuestLocks:
             for pid in pids if locked else ():
                 self._watch(pid)
             if failure := next((watch.failure for watch in self._watches if watch.failure), ""):
-                self.warn(f"{failure}; run mosctl doctor there", unreliable=False)
+                self.warn(failure, unreliable=False)
 
     def _watch(self, pid: int) -> None:
         records = filelocks.records(pid)
@@ -180,11 +180,8 @@ class GuestLocks:
                 self._finish(watch, [fd])
 
     def _finish(self, watch: LockWatch, fds: list[int] | None = None) -> None:
-        had_failed = bool(watch.failure)
         for breach in watch.finish(fds):
             self.warn(breach, unreliable=True)
-        if watch.failure and not had_failed:
-            self.warn(watch.failure, unreliable=False)
 
     def _end_watches(self) -> None:
         self._watched.clear()

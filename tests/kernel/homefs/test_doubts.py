@@ -13,7 +13,7 @@ from mig import wire
 from mig.homefs.client import pending
 from mig.kernel import libc, procfs
 from mig.kernel.ready import readable
-from tests.support.kernel.homefs_host import Home, Host, home, host
+from tests.support.kernel.homefs_host import Home, Host, home, host, stop
 from tests.support.kernel.homefs_locks import eventually
 
 __all__ = ["home", "host"]
@@ -106,7 +106,29 @@ def test_many_locked_files_share_a_few_events(asking: Home, floods: bool) -> Non
     asking.ask("arrived")
     ((text, is_unreliable),) = doubts(asking)
     assert events < 10 * os.sysconf("SC_NPROCESSORS_CONF")
-    assert ("cannot check" if floods else f"a part of its write lock on {asking.here}/41 ") in text and is_unreliable != floods
+    assert ("may have got a part" if floods else f"a part of its write lock on {asking.here}/41 ") in text and is_unreliable
+
+
+@pytest.mark.parametrize(("files", "ranges"), [(1, 200), (200, 1)])
+def test_the_guests_own_locks_do_not_fill_the_buffer(asking: Home, files: int, ranges: int) -> None:
+    hold = f"""
+        fds = [os.open(str(n), os.O_RDWR | os.O_CREAT) for n in range({files})]
+        [fcntl.lockf(fd, fcntl.LOCK_EX, 2, 3 * n) for fd in fds for n in range({ranges})]
+        say("held"); sys.stdin.readline()
+        for _ in range(700 * os.cpu_count()): fcntl.lockf(fds[0], fcntl.LOCK_EX, 2)
+        say("again"); sys.stdin.readline()
+    """
+    original = asking.start(hold)
+    assert original.line() == "held"
+    asking.ask("inherit", pids=[original.pid])
+    guest = asking.host().start(hold)
+    assert guest.line() == "held"
+    stop(original)
+    guest.go_on()
+    assert guest.line() == "again"
+    asking.ask("arrived")
+    guest.end()
+    assert doubts(asking) == []
 
 
 def test_an_exit_can_wait_for_requests_that_no_process_waits_for(home: Home, host: Host) -> None:
