@@ -9,9 +9,10 @@ import fcntl
 import os
 import struct
 import time
+from collections.abc import Collection
 
 from mig import timeouts
-from mig.deputy.remote_syscalls import MAP_PRIVATE_ANONYMOUS, PAGE, PROT_READ
+from mig.deputy.remote_syscalls import MAP_PRIVATE_ANONYMOUS, PROT_READ
 from mig.kernel import procfs
 from mig.kernel.flock_passing import held_off
 from mig.kernel.fullio import pwrite_all
@@ -30,15 +31,15 @@ def shared(thread: Tracee, fd: int, spare: int) -> None:
     fcntl.flock(spare, fcntl.LOCK_UN)
 
 
-def exclusive(thread: Tracee, fd: int, ours: int) -> None:
-    """Retake the exclusive lock on the tracee's ``fd`` by a downgrade and an upgrade. ``ours`` duplicates ``fd``. Raises ``OSError``.
+def exclusive(thread: Tracee, fds: Collection[int]) -> None:
+    """Retake the exclusive locks on the tracee's ``fds``, each by a downgrade and an upgrade. Raises ``OSError``.
 
     If a reader gets in between, the process loses the lock, so the caller must verify it. Waiters are held off, and the thread makes
     both calls without stopping, so the gap is about a microsecond.
     """
-    code = _call("flock", fd, fcntl.LOCK_SH | fcntl.LOCK_NB) + _call("flock", fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    code = b"".join(_call("flock", fd, kind | fcntl.LOCK_NB) for fd in fds for kind in (fcntl.LOCK_SH, fcntl.LOCK_EX))
     code += (wait := _call("pause", 0, 0)) + struct.pack("=Bb", 0xEB, -len(wait) - 2)  # and jump back to it
-    page = thread.syscall("mmap", 0, PAGE, PROT_READ | _PROT_EXEC, MAP_PRIVATE_ANONYMOUS, -1, 0)
+    page = thread.syscall("mmap", 0, len(code), PROT_READ | _PROT_EXEC, MAP_PRIVATE_ANONYMOUS, -1, 0)
     try:
         memory = os.open(f"/proc/{thread.tid}/mem", os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -48,14 +49,14 @@ def exclusive(thread: Tracee, fd: int, ours: int) -> None:
         registers = thread.saved.copy()
         registers.rip, registers.orig_rax = page, NO_SYSCALL
         thread.setregs(registers)
-        with held_off(ours):
+        with held_off(fds, thread.tid):
             thread.cont()
             deadline = time.monotonic() + timeouts.BETWEEN()
             while procfs.state(thread.tid) in ("R", "D") and time.monotonic() < deadline:
                 time.sleep(_POLL_S)
             thread.stop()
     finally:
-        thread.syscall("munmap", page, PAGE)
+        thread.syscall("munmap", page, len(code))
 
 
 def _call(name: str, first: int, second: int) -> bytes:

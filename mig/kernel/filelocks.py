@@ -85,11 +85,11 @@ def file_of(pid: int | str, fd: int) -> str:
     return found[1] if found else ""
 
 
-def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
-    """Return (pid, file, is waiting) for each /proc/locks entry of this ``kind``, optionally for one file. The pid is -1 for OFD locks."""
-    lines = (line.split() for line in Path("/proc/locks").read_text().splitlines() if file in line)
+def shown(kind: str) -> list[tuple[int, str, bool]]:
+    """Return (pid, file, is waiting) for each /proc/locks entry of this ``kind``. The pid is -1 for OFD locks."""
+    lines = (line.split() for line in Path("/proc/locks").read_text().splitlines())
     rows = [(w[1] == "->", w[2:] if w[1] == "->" else w[1:]) for w in lines]
-    return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind and file in ("", w[4])]
+    return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind]
 
 
 def waiters() -> list[tuple[int, str, Lock]]:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import NoReturn
 
 from mig import timeouts
 from mig.criu import images, opened_paths
@@ -23,10 +24,10 @@ from mig.deputy.release_locks import OwnLocks
 from mig.deputy.remote_syscalls import injecting
 from mig.errors import MigError
 from mig.homefs.locks import handover
-from mig.kernel import as_owner, filelocks, libc, procfs
+from mig.kernel import as_owner, filelocks, libc, pidfd, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
-from mig.kernel.flock_passing import pass_flock
+from mig.kernel.flock_passing import held_off, pass_flock
 from mig.kernel.lock_watch import LockWatch
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.migration.home_locks import check_handover
@@ -90,11 +91,14 @@ class HomeLocks:
 
     def take(self, pids: Iterable[int]) -> None:
         """Transfer the flock and OFD locks, which belong to open files. ``pids`` are the host PIDs of the frozen guest."""
-        for pid, mine in self._by_process(pids):
-            with self._watching([p for p in mine if p.flag not in (FL_POSIX, FL_FLOCK)], pid):
-                for p in mine:
-                    if p.flag != FL_POSIX:
-                        self._hand_over(p, partial(_transfer, p, pid))
+        processes = self._by_process(pids)
+        with held_off([p.fd for p in self._transfers if p.flag == FL_FLOCK and p.lock[0] == sc.F_WRLCK]):
+            for pid, p in ((pid, p) for pid, mine in processes for p in mine if p.flag == FL_FLOCK):
+                self._hand_over(p, partial(_transfer, p, pid))
+        for pid, mine in processes:
+            with self._watching(records := [p for p in mine if p.flag not in (FL_POSIX, FL_FLOCK)], pid):
+                for p in records:
+                    self._hand_over(p, partial(_transfer, p, pid))
 
     @contextlib.contextmanager
     def _watching(self, records: list[LockTransfer], pid: int) -> Iterator[None]:
@@ -119,12 +123,24 @@ class HomeLocks:
                     with self._watching(records, pid), injecting(pid) as (thread, scratch):
                         for p in records:
                             self._hand_over(p, partial(_transfer_record, p, OwnLocks(thread, scratch, p.taker[1])))
-                        for p in flocks:
-                            self._hand_over(p, partial(_name_owner, p, thread))
+                        self._name_owner(flocks, thread)
                 except (OSError, TraceeDied) as e:
                     log.error("process %d %s: %s", pid, "has lost its record locks" if records else "is not named as owner of its locks", e)
                     if records:
                         self.lost.append(f"process {records[0].taker[0]} lost its record locks when it came home ({e})")
+
+    def _name_owner(self, flocks: list[LockTransfer], thread: Tracee) -> None:
+        passed = [p for p in flocks if not filelocks.is_shared(p.fd, thread.tid, p.taker[1])]  # the others never changed hands
+        try:
+            if exclusive := [p.taker[1] for p in passed if p.lock[0] == sc.F_WRLCK]:
+                own_flock.exclusive(thread, exclusive)
+            for p in passed:
+                if p.lock[0] != sc.F_WRLCK:
+                    own_flock.shared(thread, p.taker[1], p.fd)
+        except OSError as e:
+            log.warning("process %d is not named as the owner of all its flocks: %s", thread.tid, e)
+        for p in passed:
+            self._hand_over(p, partial(_verify_flock, p, thread.tid))
 
     def _hand_over(self, p: LockTransfer, work: Callable[[], None]) -> None:
         try:
@@ -152,26 +168,21 @@ def _transfer(p: LockTransfer, pid: int) -> None:
         if p.flag != FL_FLOCK:
             handover.pass_record(p.lock, p.fd, theirs)
         elif not pass_flock(p.fd, theirs, p.lock[0]):
-            _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))
+            _regain_flock(p, theirs)
     finally:
         os.close(theirs)
 
 
-def _name_owner(p: LockTransfer, thread: Tracee) -> None:
-    theirs = libc.pidfd_getfd(thread.tid, p.taker[1])
-    try:
-        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
-            return  # the lock never changed hands
-        try:
-            if p.lock[0] == sc.F_WRLCK:
-                own_flock.exclusive(thread, p.taker[1], theirs)
-            else:
-                own_flock.shared(thread, p.taker[1], p.fd)
-        except OSError as e:
-            log.warning("process %d is not named as the owner of the lock of descriptor %d: %s", *p.taker, e)
-        _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))  # changes nothing unless that has failed half-way
-    finally:
-        os.close(theirs)
+def _verify_flock(p: LockTransfer, pid: int) -> None:
+    if filelocks.held(pid, p.taker[1]).get("FLOCK") != [(p.lock[0], 0, filelocks.LAST)]:
+        with pidfd.borrowed(pid, p.taker[1]) as theirs:
+            _regain_flock(p, theirs)
+
+
+def _regain_flock(p: LockTransfer, theirs: int) -> NoReturn:
+    """Take a flock back from another process, and raise ``OSError`` even if that succeeds."""
+    _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))
+    raise OSError(errno.EAGAIN, "it got the lock back a moment later")
 
 
 def _transfer_record(p: LockTransfer, heir: OwnLocks) -> None:

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from mig.kernel.filelocks import F_RDLCK, F_WRLCK
-from mig.kernel.flock_passing import pass_flock
+from mig.kernel.flock_passing import held_off, pass_flock
 
 WAIT = "import fcntl, sys; f = open(sys.argv[1]); print('asks', flush=True); fcntl.flock(f, fcntl.LOCK_EX); print('got', flush=True)"
 
@@ -29,7 +29,8 @@ def test_who_waits_gets_it_afterwards(tmp_path: Path) -> None:
             while "lock" not in Path(f"/proc/{w.pid}/wchan").read_text():
                 time.sleep(0.0001)
         new = os.open(path, os.O_RDWR)
-        assert pass_flock(old, new, F_WRLCK)
+        with held_off([old]):
+            assert pass_flock(old, new, F_WRLCK)
         os.close(old)
         old = new
     assert [w.poll() for w in waiting] == [None] * 3
