@@ -185,7 +185,7 @@ STEPS: dict[str, Limit] = {
     "restore": WhileFrozen(120.0), "fill": WhileFrozen(600.0), "verify": WhileFrozen(5.0),
 }  # fmt: skip
 """The timeout of each step of a move, by name. Steps whose length depends on memory size (dump, ship, restore, fill) allow for a slow
-link, the others for a loaded machine. The timeout of pre-copy counts only time without progress.
+link, the others for a loaded machine. The timeouts of pre-copy and locks count only time without progress.
 """
 GO = WhileFrozen(10.0)
 """Timeout for the answer to GO. After it, the destination's omdiscd is asked on a new connection."""

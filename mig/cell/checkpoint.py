@@ -77,7 +77,7 @@ class CheckpointSource(HostSource):
                 self.rest = await self.proxies.drain()
                 self.prepared.sync()
             case Step.LOCKS:
-                await locks.into_images(self.img, self._held, self.group.procs(), self.prepared.device)
+                await locks.into_images(self.img, self._held, self.group.procs(), self.prepared.device, self.advance)
             case _:
                 await super().do(step)
 

@@ -511,7 +511,7 @@ class HostSource(SourceBase):
         On a host, home's file server holds the locks, so CRIU saw none and they are added to the images here.
         """
         if self.keeper.mode == "remote":
-            await locks.into_images(self.img, self._held, self.group.procs(), self.prepared.device)
+            await locks.into_images(self.img, self._held, self.group.procs(), self.prepared.device, self.advance)
             await self.keeper.ask_agent(home.Unlock(), home.Unlocked)
             return
         home_locks.check_record_locks(self.group.procs())

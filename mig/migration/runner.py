@@ -39,7 +39,7 @@ class Actions(Protocol):
         """Query the destination for the outcome: ``running``, ``aborted`` or ``""``."""
 
     def ahead(self) -> float:
-        """Return a progress counter that increases as long as the pre-copy advances."""
+        """Return a progress counter that increases as long as the pre-copy or the locks step advances."""
 
 
 @record()
@@ -189,6 +189,8 @@ class Runner:
         try:
             if step is m.Step.PRECOPY:
                 await self._await_precopy(self._step, limit)
+            elif step is m.Step.LOCKS:
+                await self._await_locks(self._step, limit)
             else:
                 await wait_for(self._step, limit)
         except asyncio.CancelledError:
@@ -206,6 +208,15 @@ class Runner:
             self.result.spent[step.value] = time.monotonic() - t
             self._step = None
         return m.Done(step)
+
+    async def _await_locks(self, work: asyncio.Task[None], limit: float) -> None:
+        """Wait for the locks step, whose timeout restarts with each locked file."""
+        try:
+            await progress.of(work, self.actions.ahead, limit, most=math.inf)
+        except TimeoutError as e:
+            if not work.cancelled():
+                raise
+            raise TimeoutError from e  # the caller names the step
 
     async def _await_precopy(self, work: asyncio.Task[None], limit: float) -> None:
         """Wait for the pre-copy, which has no fixed timeout and is aborted only if it makes no progress for ``limit`` seconds."""

@@ -92,6 +92,7 @@ class SourceBase:
         self.settings = Settings()
         """The process attributes that the guest arrived with on this node."""
         self.at_home = True
+        self._advances = 0
         self.sealed: set[int] = set()
         self.forgotten: list[Setting] = []
         """The process attributes that CRIU does not save, read during the dump."""
@@ -534,8 +535,14 @@ class SourceBase:
         if self.carrier.to_the_end:
             await self.dest.fill()
 
+    def advance(self) -> None:
+        """Record progress of a step after the dump."""
+        self._advances += 1
+
     def ahead(self) -> float:
-        """Return the pre-copy's progress counter: the CPU seconds of its helpers, plus the gigabytes of shared memory sent."""
+        """Return the progress counter. That of the pre-copy is the CPU seconds of its helpers, plus the gigabytes of shared memory sent."""
+        if self._dumped is not None:
+            return self._advances
         return self.carrier.ahead() + self.shared.bytes / 1e9 + (progress.used(self.dumper.pid) if self.dumper is not None else 0.0)
 
     def verify(self) -> None:

@@ -182,3 +182,15 @@ def test_a_second_descriptor_does_not_hide_the_lock_of_a_mapping(lab: Any, kind:
             s.do("libc.munmap(ctypes.c_void_p(at), 1)")
             s.move(to)
         s.do("second.close()")
+
+
+@pytest.mark.thorough
+def test_hundreds_of_locks_move_without_a_warning(lab: Any) -> None:
+    with servant(lab, 1000) as s:
+        s.do("import fcntl, tempfile; files = [tempfile.NamedTemporaryFile() for _ in range(401)]")
+        s.do("for n, f in enumerate(files[1:]): (fcntl.lockf if n % 2 else fcntl.flock)(f, fcntl.LOCK_EX if n % 5 else fcntl.LOCK_SH)")
+        s.do("for n in range(400): fcntl.lockf(files[0], fcntl.LOCK_EX, 2, 3 * n)")
+        for to in ROUND[:3]:
+            s.move(to)
+        assert s.ask("sum(open(f'/proc/self/fdinfo/{f.fileno()}').read().count('lock:') for f in files)") == 800
+        assert s.end() == 0 and "lock" not in s.last_words()

@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 
 from mig.criu import images
 from mig.criu.images import FL_FLOCK, FL_OFD, FL_POSIX, Lock
@@ -21,6 +22,8 @@ from mig.migration import mapped_locks
 from mig.model import HeldLock
 
 FLAGS = {"flock": FL_FLOCK, "ofd": FL_OFD}
+_QUERIES = 16
+"""The number of descriptors that are queried at a time. Each takes two round trips to home: the query, and the close of its duplicate."""
 
 
 @dataclass(frozen=True)
@@ -35,8 +38,11 @@ class GuestDescriptor:
     number: int = 0
 
 
-def opened(held: Iterable[HeldLock], pids: Iterable[int], device: int) -> list[GuestDescriptor]:
-    """Return the frozen guest's descriptors for the files of ``device`` that have these locks. Blocking."""
+def opened(held: Iterable[HeldLock], pids: Iterable[int], device: int, on_answer: Callable[[], None]) -> list[GuestDescriptor]:
+    """Return the frozen guest's descriptors for the files of ``device`` that have these locks. Blocking.
+
+    ``on_answer`` is called after each descriptor that home has identified.
+    """
     inodes = {_shown(h) for h in held}
     out = []
     for p in pids:
@@ -46,17 +52,28 @@ def opened(held: Iterable[HeldLock], pids: Iterable[int], device: int) -> list[G
                 with contextlib.suppress(OSError):
                     dev, ino = libc.identity(f"/proc/{p}/fd/{fd}")
                     if dev == device and ino in inodes and not d.flags & os.O_PATH:
-                        out.append(GuestDescriptor(p, inner, fd, d.flags, ino, _number(p, fd)))
-    return out
+                        out.append(GuestDescriptor(p, inner, fd, d.flags, ino))
+
+    def identify(d: GuestDescriptor) -> GuestDescriptor:
+        number = _number(d.pid, d.fd)
+        on_answer()
+        return replace(d, number=number)
+
+    if len(out) < _QUERIES:  # not worth the start of threads
+        return list(map(identify, out))
+    with ThreadPoolExecutor(_QUERIES) as pool:
+        return list(pool.map(identify, out))
 
 
-async def into_images(img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pids: Collection[int], device: int) -> None:
+async def into_images(
+    img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pids: Collection[int], device: int, on_answer: Callable[[], None]
+) -> None:
     """Add the locks from home's table, which ``ask`` fetches, to the images. CRIU itself saw only locks on the cell's in-memory files.
 
     ``device`` is that of the mount of home's files. Raises ``MigError`` if only a mapping holds one of the locks.
     """
     if held := await ask():
-        found = await asyncio.to_thread(opened, held, pids, device)
+        found = await asyncio.to_thread(opened, held, pids, device, on_answer)
         held = await ask()
         handles = {(d.ino, d.number) for d in found}
         mapped_locks.check(pids, device, {_shown(h) for h in held if handles.isdisjoint([(_shown(h), h["fh"]), (_shown(h), 0)])})
@@ -69,7 +86,10 @@ def _shown(h: HeldLock) -> int:
 
 
 def _number(pid: int, fd: int) -> int:
-    copy = libc.pidfd_getfd(pid, fd)
+    try:
+        copy = libc.pidfd_getfd(pid, fd)
+    except ProcessLookupError:
+        return 0  # it was killed
     try:
         kind, start, _, _ = sc.ofd_lock(copy, sc.F_OFD_GETLK, sc.F_WRLCK, WHOSE, 1)
     except OSError:

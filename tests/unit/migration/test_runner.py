@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from mig import timeouts
 from mig.errors import MigError, MoveFailed
 from mig.migration.machine import Outcome, Step
 from mig.migration.runner import Runner, as_error
@@ -46,3 +47,21 @@ def test_a_commit_that_fails_is_rolled_back(error: Exception) -> None:
     assert result.outcome is Outcome.ROLLED_BACK and acts.undone == PLAN[::-1]
     told: MigError = as_error(result, "it was not moved", "n2")
     assert str(error) in told.message
+
+
+@pytest.mark.parametrize("advances", [True, False])
+def test_the_timeout_of_the_locks_step_restarts_on_progress(monkeypatch: pytest.MonkeyPatch, advances: bool) -> None:
+    class Slow(Acts):
+        checks = 0
+
+        async def do(self, step: Step) -> None:
+            while not advances or self.checks < 8:  # twice the timeout
+                await asyncio.sleep(0.001)
+
+        def ahead(self) -> float:
+            self.checks += 1
+            return self.checks * advances
+
+    monkeypatch.setitem(timeouts.STEPS, "locks", lambda: 0.01)
+    result = asyncio.run(Runner(Slow(MoveFailed("at the commit")), [Step.LOCKS]).run())
+    assert ("at the commit" if advances else "step locks took longer") in str(result.cause)
