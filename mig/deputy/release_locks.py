@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from mig import process_names, spawn, timeouts, wire
 from mig.deputy.remote_syscalls import injecting
-from mig.kernel.filelocks import F_UNLCK, Lock, hand_over, length, may_read, records
+from mig.kernel.filelocks import F_UNLCK, F_WRLCK, Lock, hand_over, length, may_read, records
 from mig.kernel.libc import process_vm_readv, process_vm_writev
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.messages.release_locks import AskTable, Table
@@ -96,9 +96,10 @@ class _WantedLocks:
         self._rows: dict[tuple[int, int], list[HeldLock]] = {}
         self._fetched_at = 0.0
 
-    def overlaps(self, file: tuple[int, int], start: int, end: int, since: float) -> bool:
-        """Return whether the guest may still have a part of this range, for which the caller has waited ``since`` a monotonic time."""
-        rows = self._rows.get(file, ())
+    def overlaps(self, file: tuple[int, int], lock: Lock, since: float) -> bool:
+        """Return whether the guest may still conflict with ``lock``, for which the caller has waited ``since`` a monotonic time."""
+        kind, start, end = lock
+        rows = (r for r in self._rows.get(file, ()) if kind == F_WRLCK or r["type"] == "write")
         if self._fetched_at and not any(r["start"] <= end and (not r["len"] or start < r["start"] + r["len"]) for r in rows):
             return False
         if time.monotonic() > max(since, self._fetched_at) + self._patience_s:
@@ -119,8 +120,8 @@ class _TracedHolder:
         self._file, self._since = (st.st_dev, st.st_ino), time.monotonic()
 
     def free(self, lock: Lock) -> bool:
-        """Return whether the file server has yet to take this range. False also if the guest has unlocked it meanwhile."""
-        return self._locks.free(lock) and self._wanted.overlaps(self._file, lock[1], lock[2], self._since)
+        """Return whether the file server has yet to take this range. False also if the guest has unlocked or downgraded it meanwhile."""
+        return self._locks.free(lock) and self._wanted.overlaps(self._file, lock, self._since)
 
 
 def _wait(heir: Iterator[None]) -> None:

@@ -16,12 +16,12 @@ from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks import handover
 from mig.homefs.locks.handover import GuestLocks, Holder
+from mig.homefs.locks.promise import Promise
 from mig.homefs.locks.ranges import WHOLE, conflict, put, without, would_deadlock
-from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
 from mig.kernel import as_owner, procfs
 from mig.kernel import syscalls as sc
-from mig.kernel.filelocks import Lock, in_turn, may_read
+from mig.kernel.filelocks import Lock, may_read
 
 Who = tuple[int, int]
 """A node id and a lock owner id, as the host's kernel sends them."""
@@ -54,7 +54,7 @@ class LockOwner(Holder):
     by: int = 0
     wanted: list[Lock] = field(default_factory=list)
     """Locks for which the owner's threads are waiting."""
-    promise: Waiter | None = None
+    promise: Promise | None = None
     """The waiter for those locks in :attr:`held` that a frozen process at home has not released yet."""
     owed: bool = False
     """Whether some locks in :attr:`held` may be only promised, and not yet acquired in home's kernel."""
@@ -95,6 +95,8 @@ class RecordLocks:
         o = self._owner(a)
         if kind != sc.F_WRLCK:
             self._guest.before_release(o.key, start, end)
+        elif self._extend_promise(o, a.lock):
+            return
         self._cancel_promised(o)
         try:
             self._take(o, a)
@@ -361,22 +363,24 @@ class RecordLocks:
         o.owed |= ours
         return ours
 
+    def _extend_promise(self, o: LockOwner, lock: Lock) -> bool:
+        """Promise the next write lock of a restore without restarting the wait for the earlier ones.  Returns whether ``lock`` is one."""
+        if o.promise is None or not o.held or lock[1] <= o.held[-1][2] or not self._guest.promise(o.key, lock):
+            return False
+        o.held = put(o.held, *lock)
+        if not o.promise.append(lock):
+            self._await_promised(o)
+        return True
+
     def _await_promised(self, o: LockOwner) -> None:
-        """Start waiting for the promised locks, in the order in which :mod:`mig.deputy.release_locks` releases them."""
-        missing = [step for lock in without(o.held, handover.held(o.fd)) for step in in_turn(lock)] if o.owed else []
+        """Start waiting for the promised locks."""
+        missing = without(o.held, handover.held(o.fd)) if o.owed else []
         o.owed = bool(missing)
         if not missing:
             return
         if not may_read("self", o.fd):
             self._change_description(o)
-        fd = os.dup(o.fd)
-
-        def take() -> None:
-            while missing:
-                handover.take(fd, *missing[0], wait=True)
-                del missing[0]
-
-        o.promise = Waiter(take, lambda _: os.close(fd))
+        o.promise = Promise(o.fd, missing)
         o.promise.start()
 
     def _cancel_promised(self, o: LockOwner) -> None:

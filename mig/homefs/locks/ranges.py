@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
+from itertools import accumulate
 
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, LAST, Lock
 
@@ -34,10 +35,12 @@ def put(held: list[Lock], kind: int, start: int, end: int) -> list[Lock]:
 def without(held: Iterable[Lock], others: list[Lock]) -> list[Lock]:
     """Return the parts of ``held`` that ``others`` do not cover with a lock at least as strong."""
     out: list[Lock] = []
+    others = sorted(others, key=lambda x: x[1])
+    starts, reach = [start for _, start, _ in others], list(accumulate((end for _, _, end in others), max))
     for k, s, e in held:
         parts = [(k, s, e)]
-        for kind, start, end in others:
-            if k <= kind and start <= e and s <= end:
+        for kind, start, end in others[bisect_left(reach, s) : bisect_right(starts, e)]:
+            if k <= kind:
                 parts = put(parts, F_UNLCK, start, end)
         out += parts
     return out

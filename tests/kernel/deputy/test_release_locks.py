@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import fcntl
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -11,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from mig.deputy import release_locks
-from mig.kernel import cgroup
+from mig.kernel import cgroup, filelocks
 from mig.kernel.filelocks import records
+from mig.kernel.tracepoints import Counter
 from mig.model import HeldLock
 from tests.support.kernel.homefs_host import Home, Host, home, host, stop
 from tests.support.waiting import until
@@ -133,3 +136,42 @@ def test_the_table_is_not_fetched_for_each_file(home: Home, group: cgroup.Cgroup
     left = records(original.pid)
     stop(original)
     assert not left and len(fetched) == 1
+
+
+def test_a_lock_that_the_guest_has_downgraded_does_not_stall_the_others(home: Home, host: Host, group: cgroup.Cgroup) -> None:
+    home.run('open("file", "wb").close()')
+    locks = [(fcntl.LOCK_EX, 5, 0), (fcntl.LOCK_EX, 5, 10)]
+    original = home.start(HOLD.format(mode="O_RDWR", locks=locks))
+    assert original.line() == "held"
+    group.add(original.pid)
+    group.freeze()
+    home.ask("inherit", pids=[original.pid])
+    copy = host.start(HOLD.format(mode="O_RDWR", locks=[*locks, (fcntl.LOCK_SH, 5, 0)]))
+    assert copy.line() == "held"
+    asyncio.run(release_locks.hand_over_all([original.pid], partial(table, home)))
+    left = records(original.pid)
+    stop(original)
+    copy.end()
+    assert not left
+
+
+@pytest.mark.thorough
+def test_the_wait_for_many_ranges_is_not_restarted_for_each(home: Home, host: Host, group: cgroup.Cgroup) -> None:
+    home.run('open("file", "wb").close()')
+    hold = HOLD.format(mode="O_RDWR", locks="[(fcntl.LOCK_EX, 2, 3 * n) for n in range(300)]")
+    original = home.start(hold)
+    assert original.line() == "held"
+    group.add(original.pid)
+    group.freeze()
+    home.ask("inherit", pids=[original.pid])
+    inode = os.stat(f"/proc/{original.pid}/cwd/file").st_ino
+    with contextlib.closing(Counter("filelock/posix_lock_inode", f"i_ino == {inode} && ret == 1")) as waits:  # FILE_LOCK_DEFERRED
+        copy = host.start(hold)
+        assert copy.line() == "held"
+        until(waits.read, "the server waits")
+        count = waits.read()
+    asyncio.run(release_locks.hand_over_all([original.pid], partial(table, home)))
+    stop(original)
+    taken = filelocks.held(*home.ask("locks")["locks"][0]["at"])["OFDLCK"]
+    copy.end()
+    assert count < 10 and len(taken) == 300
