@@ -46,7 +46,7 @@ from mig.messages import home
 from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
-from mig.migration import home_locks, replaced_files, robust_locks
+from mig.migration import home_locks, mapped_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
@@ -504,6 +504,15 @@ class HostSource(SourceBase):
         if self.keeper.mode == "remote":
             return home.Expire(heard=heard)
         return home.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard)
+
+    async def check_mapped_locks(self) -> None:
+        """As :meth:`SourceBase.check_mapped_locks`. On a host, the locks step checks home's files."""
+        if self.at_home:
+            warnings = await asyncio.to_thread(mapped_locks.check_at_home, self.targets)
+        else:
+            warnings = await asyncio.to_thread(mapped_locks.check_on_host, self.targets, self.prepared.device)
+        for warning in warnings:
+            await self.keeper.tell_agent(home.Notice(kind="error", text=warning, prints=True))
 
     async def _locks(self) -> None:
         """Hand the guest's file locks over to the restored copy.

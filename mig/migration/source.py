@@ -54,7 +54,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
-from mig.migration import home_locks, mapped_locks, workdir
+from mig.migration import home_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -381,9 +381,11 @@ class SourceBase:
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
             return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home), record_locks.read(self.targets)
 
-        if not self.at_home:
-            return await asyncio.to_thread(read)
-        return (await all_of(asyncio.to_thread(read), asyncio.to_thread(mapped_locks.check_at_home, self.targets)))[0]
+        return (await all_of(asyncio.to_thread(read), self.check_mapped_locks()))[0]
+
+    async def check_mapped_locks(self) -> None:
+        """Refuse, or warn of, the locks that only a mapping of the frozen tree may hold (:mod:`mig.migration.mapped_locks`)."""
+        raise NotImplementedError
 
     async def _send_rest(self) -> None:
         """Send the plain connections, and the shared memory that has changed since its pre-copy."""

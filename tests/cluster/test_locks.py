@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import USERS, servant
+from tests.support.lab.split import child, parent
 
 ROUND = ("n2", "n3", "home", "n2", "home")
 WHOLE = "struct.pack('hhqqi4x', fcntl.F_WRLCK, 0, 0, 0, 0)"
@@ -194,3 +195,45 @@ def test_hundreds_of_locks_move_without_a_warning(lab: Any) -> None:
             s.move(to)
         assert s.ask("sum(open(f'/proc/self/fdinfo/{f.fileno()}').read().count('lock:') for f in files)") == 800
         assert s.end() == 0 and "lock" not in s.last_words()
+
+
+KEEP = """
+import ctypes, fcntl, tempfile
+libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p
+def keep(fd): at = libc.mmap(None, 1, 1, 1, fd, None); os.close(fd); return at
+"""
+
+
+@pytest.mark.parametrize("file", ["memfd", "shm"])
+@pytest.mark.thorough
+def test_the_lock_of_a_mapping_of_memory_prevents_a_move_from_a_host(lab: Any, file: str) -> None:
+    with servant(lab, 1000) as s:
+        s.do(KEEP + f"os.ftruncate(fd := {FILES[file]}, 4096)")
+        s.move("n2")
+        s.do("fcntl.flock(fd, fcntl.LOCK_EX); at = keep(fd)")
+        r = lab.run("n1", ["migrate", str(s.pid), "n3"], 1000)
+        assert r.returncode == 4 and "it has closed" in r.stderr
+        s.do("libc.munmap(ctypes.c_void_p(at), 1)")
+        s.move("n3")
+
+
+@pytest.mark.parametrize(("closes", "before"), [(True, ()), (True, ("n2", "home")), (False, ())])
+@pytest.mark.thorough
+def test_a_flock_that_a_container_hides_causes_a_warning(lab: Any, closes: bool, before: tuple[str, ...]) -> None:
+    with servant(lab, 1000) as s:
+        for to in before:
+            s.move(to)
+        s.do(KEEP + "file = tempfile.NamedTemporaryFile(dir='/dev/shm'); fd = os.open(file.name, os.O_RDONLY)")
+        s.do(f"os.set_inheritable(fd, True); assert not os.system(f'flock {{fd}}'); keep(fd if {closes} else os.dup(fd))")
+        s.move("n2")
+        assert s.end() == 0 and ("if its mapping holds that lock" in s.last_words()) == closes
+
+
+@pytest.mark.thorough
+def test_a_child_whose_mapping_holds_a_lock_is_not_split_off(lab: Any) -> None:
+    lab.run("n1", "echo > /dev/shm/part", 1000, check=True)
+    with parent(lab) as s:
+        lock = "fcntl.flock(fd := os.open('/dev/shm/part', 0), fcntl.LOCK_EX); libc.mmap(None, 1, 1, 2, fd, None); os.close(fd)"
+        r = lab.run("n1", ["migrate", str(child(lab, s, KEEP + lock)), "n3"], 1000)
+        assert r.returncode and "maps /dev/shm/part, on which the guest holds a lock" in r.stderr
+    lab.run("n1", "rm /dev/shm/part", check=True)

@@ -34,8 +34,8 @@ from mig.inspect.facts import gather
 from mig.kernel import cgroup, filelocks, hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
-from mig.messages.home import TUNNEL
-from mig.migration import home_locks
+from mig.messages.home import TUNNEL, Notice
+from mig.migration import home_locks, mapped_locks
 from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, Destination
@@ -283,6 +283,11 @@ class HomeSource(SourceBase):
         home, pids = self.home.resources, list(self.targets)
         await all_of(home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(pids))
         await home.inherit_locks(pids, locked=False)
+
+    async def check_mapped_locks(self) -> None:
+        """Refuse, or warn of, the locks that only a mapping of the frozen tree may hold."""
+        for warning in await asyncio.to_thread(mapped_locks.check_at_home, self.targets):
+            self.home.resources.conflicts.notify(Notice(kind="error", text=warning, prints=True))
 
     def uses(self) -> dict[int, Abilities]:
         """Return the CPU features that each process may use, by PID."""

@@ -47,7 +47,7 @@ from mig.model import External
 log = logging.getLogger(__name__)
 
 PLAN = [s for s in Step if s is not Step.LOCKS]
-"""The steps of a split. A subtree that has a locked file open is refused."""
+"""The steps of a split. A subtree that has a locked file open or mapped is refused."""
 _GROUP = "part"
 _MODES = {Route.FROM_REST: 1, Route.TO_REST: 2, Route.TO_REST_WITH_OTHERS: 2}
 """``enum mode`` of ``reverse.c``."""

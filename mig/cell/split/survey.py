@@ -19,6 +19,7 @@ from mig.inspect.snapshot import Member
 from mig.kernel import libc, procfs
 from mig.messages import home
 from mig.messages.split import AskPart, Part
+from mig.migration import mapped_locks
 from mig.model import ProcessFacts, SharedFile
 
 _MAX_SHARED_FILES = 256
@@ -67,7 +68,11 @@ class Survey:
         """Return what crosses the cut now."""
         locks = (await self.keeper.ask_agent(home.AskLocks(), home.Locks)).locks
         scene = await asyncio.to_thread(self._scene, {lock.get("shown", lock["ino"]) for lock in locks})
-        return cut.plan(scene, planned)
+        found = cut.plan(scene, planned)
+        if scene.locked:
+            paths = await asyncio.to_thread(mapped_locks.mapped_among, procfs.tree(self.here), self.keeper.prepared.device, scene.locked)
+            found.reasons += [f"it maps {path}, on which the guest holds a lock" for path in paths]
+        return found
 
     @contextlib.asynccontextmanager
     async def rest_frozen(self) -> AsyncIterator[None]:

@@ -65,15 +65,37 @@ def test_a_lock_without_a_descriptor_is_refused(start: Start, tree: str, other: 
     ("tree", "other"),
     [
         ("keep(os.dup(ofd(flock(new())))); ofd(flock(new()))", ""),
-        ("keep(new())", "ofd(flock(new())); ofd(new()); by_child(new())"),
-        ("keep(new())", "keep(flock(new()))"),
-        ("keep(new()); fd = flock(new()); go_on_in_child(); os.close(fd)", ""),
+        ("keep(os.dup(by_child(new())))", ""),
+        ("keep(os.dup(flock(os.memfd_create('m'))))", ""),
+        ("keep(new()); keep(new('x.so'))", "[fcntl.lockf(new(name), fcntl.LOCK_EX) for name in ('data', 'x.so')]"),
         ("keep(new()); os.mkdir('hsperfdata_x'); keep(flock(new('hsperfdata_x/1')))", ""),
     ],
 )
 def test_other_locks_are_no_obstacle(start: Start, tree: str, other: str) -> None:
     start(other)
-    mapped_locks.check_at_home([start(tree)])
+    assert not mapped_locks.check_at_home([start(tree)])
+
+
+@pytest.mark.parametrize("lock", ["flock", "ofd"])
+@pytest.mark.parametrize("file", ["new('kept.so')", "os.memfd_create('kept')"])
+def test_code_and_memory_are_no_exception(start: Start, lock: str, file: str) -> None:
+    with pytest.raises(MigError, match=r"it has closed /.*kept"):
+        mapped_locks.check_at_home([start(f"keep({lock}({file}))")])
+
+
+@pytest.mark.parametrize(
+    ("tree", "other"),
+    [
+        ("keep(new())", "ofd(flock(new())); ofd(new()); by_child(new())"),
+        ("keep(new())", "keep(flock(new()))"),
+        ("keep(new()); fd = flock(new()); go_on_in_child(); os.close(fd)", ""),
+        ("fd = flock(new()); go_on_in_child(); keep(fd)", ""),
+    ],
+)
+def test_a_lock_that_may_be_anothers_causes_only_a_warning(start: Start, tree: str, other: str) -> None:
+    start(other)
+    (warning,) = mapped_locks.check_at_home([start(tree)])
+    assert "/data" in warning
 
 
 def test_a_file_of_another_device_is_no_obstacle(start: Start) -> None:
