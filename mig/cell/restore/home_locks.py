@@ -92,7 +92,11 @@ class HomeLocks:
     def take(self, pids: Iterable[int]) -> None:
         """Transfer the flock and OFD locks, which belong to open files. ``pids`` are the host PIDs of the frozen guest."""
         processes = self._by_process(pids)
-        with held_off([p.fd for p in self._transfers if p.flag == FL_FLOCK and p.lock[0] == sc.F_WRLCK]):
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(held_off([p.fd for p in self._transfers if p.flag == FL_FLOCK and p.lock[0] == sc.F_WRLCK]))
+            except OSError as e:  # the move is committed, and a waiter that gets a lock is reported
+                log.warning("the waiters for its flocks are not held off: %s", e)
             for pid, p in ((pid, p) for pid, mine in processes for p in mine if p.flag == FL_FLOCK):
                 self._hand_over(p, partial(_transfer, p, pid))
         for pid, mine in processes:
@@ -131,6 +135,7 @@ class HomeLocks:
 
     def _name_owner(self, flocks: list[LockTransfer], thread: Tracee) -> None:
         passed = [p for p in flocks if not filelocks.is_shared(p.fd, thread.tid, p.taker[1])]  # the others never changed hands
+        passed = [p for p in passed if "FLOCK" in filelocks.held(thread.tid, p.taker[1])]  # a FUSE server's locks are not listed
         try:
             if exclusive := [p.taker[1] for p in passed if p.lock[0] == sc.F_WRLCK]:
                 own_flock.exclusive(thread, exclusive)
