@@ -10,6 +10,7 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
+from mig.homefs.special import private_mounts
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import inotify, syscalls
@@ -20,12 +21,20 @@ RENAME_NOREPLACE, RENAME_EXCHANGE = 1 << 0, 1 << 1
 class NameOperations:
     """The handlers of one mount for requests that concern names."""
 
-    def __init__(self, nodes: NodeTable, synthetic: SyntheticFiles, in_order: InOrder, proxies: SocketProxies) -> None:
+    def __init__(
+        self, nodes: NodeTable, synthetic: SyntheticFiles, in_order: InOrder, proxies: SocketProxies, warn: Callable[[str], None]
+    ) -> None:
         self.nodes, self.synthetic, self.in_order, self._proxies = nodes, synthetic, in_order, proxies
+        self.warn = warn  # tells the guest's user
+        self._private: set[tuple[int, bytes]] = set()  # the mount points of which it has been warned
 
     def lookup(self, r: Request) -> bytes | Deferred:
         self.nodes.check_revalidation(r.node, name := component(r.body))
-        entry = self.nodes.lookup(r.node, name, automount=True)
+        try:
+            entry = self.nodes.lookup(r.node, name, automount=True)
+        except PermissionError:
+            self._check_private(r, name)
+            raise
         node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
         if node is not None and node.regular:
             self.nodes.entry_credit.earn(r.node, name)
@@ -36,6 +45,14 @@ class NameOperations:
             self._proxies.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
 
         return Deferred(begin, entry)
+
+    def _check_private(self, r: Request, name: bytes) -> None:
+        if not private_mounts.is_private(self.nodes.get(r.node).fd, name, r.uid):
+            return
+        r.cache &= ~p.WOULD_CACHE  # the mount's next guest needs its own warning
+        if (r.node, name) not in self._private:
+            self._private.add((r.node, name))
+            self.warn(private_mounts.warning(os.path.join(self.nodes.known_path(r.node), os.fsdecode(name))))
 
     def readlink(self, r: Request) -> bytes:
         node = self.nodes.get(r.node)

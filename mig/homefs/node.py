@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from mig.homefs import protocol as p
 from mig.kernel.syscalls import FileIds
+from mig.kernel.timestamps import settle_ns
 
 S = 10**9
 M = (1 << 64) - 1
@@ -24,8 +25,6 @@ def pack_attr(number: int, st: os.stat_result, back_ns: int = 0, hidden: int = 0
     )  # fmt: skip
 
 
-SETTLE_NS = 20_000_000
-"""Age after which a timestamp is reliable: the file system clock only ticks every 10 ms at worst (CONFIG_HZ)."""
 CTIME, MODSIZE = 1, 2
 """What a host's kernel drops of a file's cached attributes at a rename or unlink, and at a write.  MODSIZE includes the ctime."""
 Version = tuple[int, int, int]
@@ -54,7 +53,7 @@ def is_unchanged(before: os.stat_result, now: os.stat_result) -> bool:
 
 def settled(v: Version) -> Version | None:
     """Return ``v`` if its ctime is old enough that any further change would alter it, else None."""
-    return v if time.time_ns() - v[1] > SETTLE_NS else None
+    return v if time.time_ns() - v[1] > settle_ns(v[1]) else None
 
 
 @dataclass(slots=True, eq=False)
@@ -77,6 +76,7 @@ class Node:
     version: Version | None = None  # at the last close: what the host's page cache stands for
     has_timestamps: bool = False  # its version also changes with a write through a mapping, unlike on a tmpfs
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
+    is_racy: bool = False  # on a network file system: it was open while a change could leave its version as it was
     executed: Version | None = None  # on a network file system: the last one that had no writer at home when it was started
     sent_version: Version | None = None  # of the attributes sent last
     sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since

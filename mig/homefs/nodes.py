@@ -17,13 +17,14 @@ from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.entry_credit import EntryCredit
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
+from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.negative_entries import NegativeLeases
 from mig.homefs.inode_numbers import NumberOwners
-from mig.homefs.node import CacheTimeouts, Node, is_unchanged, version
+from mig.homefs.node import CacheTimeouts, Node, Version, is_unchanged, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
-from mig.kernel import libc
+from mig.kernel import libc, timestamps
 
 
 def _read_birth(fd: int) -> int:
@@ -213,7 +214,7 @@ class NodeTable(CachedMetadata):
             self._has_warned = True
             what = "{} and {} are different files with the same inode number, because of their file server".format(*self.collision)
             self._warn(f"{what}; locks, moves and checkpoints may confuse such files, so check its results, or run it at home (mosrun -h)")
-        self._raise_size(node, st, until)
+        self._update_open_file(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
 
@@ -306,7 +307,7 @@ class NodeTable(CachedMetadata):
         keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
         if is_applied:
             node.host_size, node.has_shrunk = st.st_size, False
-        self._raise_size(node, st, now)
+        self._update_open_file(node, st, now)
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
@@ -340,9 +341,18 @@ class NodeTable(CachedMetadata):
                 return b""
         return self._validity.attributes(node, st, keep=True) if is_recorded or is_unchanged(st, os.stat(node.fd)) else b""
 
-    def _raise_size(self, node: Node, st: os.stat_result, read_after: float) -> None:
-        if node.handles and node.regular and st.st_size > node.host_size:
-            self.growth.reported(node, st.st_size, is_own=node.changed >= read_after)
+    def _update_open_file(self, node: Node, st: os.stat_result, read_after: float) -> None:
+        if node.handles and node.regular:
+            if st.st_size > node.host_size:
+                self.growth.reported(node, st.st_size, is_own=node.changed >= read_after)
+            self.recheck_pages(node, version(st))
+
+    def recheck_pages(self, node: Node, now: Version) -> None:
+        """Invalidate an open remote file once its coarse timestamps have settled.  They may have hidden a change from the host's kernel."""
+        if node.is_remote and timestamps.is_coarse(now[1]):
+            was_racy, node.is_racy = node.is_racy, settled(now) is None
+            if was_racy and not node.is_racy:
+                self._notify([stale_file(node.id)])
 
     def _mode_of(self, node: Node) -> CacheMode | None:
         return self._cache_mode(node.key) if node.regular and node.handles else None

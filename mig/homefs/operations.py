@@ -62,13 +62,12 @@ class Operations(NameOperations):
         origins: Origins,
         warn: Callable[[str], None],
     ) -> None:
-        super().__init__(nodes, synthetic, in_order, offered)
+        super().__init__(nodes, synthetic, in_order, offered, warn)
         self.handles, self.locks, self._mapped = handles, locks, mapped
         self._sharing, self._invalidate, self._is_cached = sharing, drop, kept
         self._ahead: dict[int, Version | None] = {}
         self.arrival = Arrival()
         self.databases = Databases(origins, self.arrival, warn)
-        self.warn = warn  # tells the guest's user
         self._has_warned = False
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
@@ -254,7 +253,8 @@ class Operations(NameOperations):
         keeps = standing in (CacheMode.ALONE, CacheMode.UNKNOWN) and kept
         is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
-        node.version = now if standing is CacheMode.UNKNOWN and node.has_timestamps else None
+        node.version = settled(now) if standing is CacheMode.UNKNOWN and node.has_timestamps else None
+        self.nodes.recheck_pages(node, now)
         if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
 
             def invalidate(then: Callable[[], None]) -> None:

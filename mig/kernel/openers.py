@@ -37,7 +37,7 @@ _FIEMAP = Struct("=QQIII4x")  # start, length, flags, mapped_extents, extent_cou
 _SIGINFO_SIZE = 128
 _SSI_SIGNO, _SSI_FD = 0, 20
 
-NFS = 0x6969
+NFS, FUSE = 0x6969, 0x65735546
 OWN = {
     0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "btrfs", 0xF2F52010: "F2FS", 0x2FC12FC1: "ZFS", 0x01021994: "tmpfs", 0x858458F6: "ramfs",
     0x794C7630: "overlay",
@@ -45,7 +45,7 @@ OWN = {
 """The local file systems, by :func:`filesystem` magic: only this kernel changes them, so it reports every change of a name."""
 REMOTE = {
     NFS: ("nfs", "nfs4"), 0xFF534D42: ("cifs",), 0xFE534D42: ("smb3",), 0x517B: ("smbfs",), 0x01021997: ("9p",),
-    0x65735546: ("fuse", "virtiofs"), 0x00C36400: ("ceph",), 0x5346414F: ("afs",), 0x6B414653: ("afs",), 0x47504653: ("gpfs",),
+    FUSE: ("fuse", "virtiofs"), 0x00C36400: ("ceph",), 0x5346414F: ("afs",), 0x6B414653: ("afs",), 0x47504653: ("gpfs",),
     0x0BD00BD0: ("lustre",), 0x7461636F: ("ocfs2",), 0x01161970: ("gfs2",), 0x19830326: ("beegfs",), 0xAAD7AAEA: ("panfs",),
     0x18031977: ("wekafs",), 0xBEEFDEAD: ("cvfs",), 0xA501FCF5: ("vxfs",), 0x73757245: ("coda",), 0x20030528: ("pvfs2",),
     0x786F4256: ("vboxsf",),

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import xxhash
 
-from mig.homefs.node import SETTLE_NS
 from mig.kernel import openers
 from mig.kernel.fullio import pread_all
+from mig.kernel.timestamps import settle_ns
 from mig.model import Mapped
 from mig.records import record
 
@@ -53,15 +53,15 @@ class Entry(Mapped):
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:
         """Return an entry with the attributes ``st`` and no digest."""
-        ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > SETTLE_NS else 0
+        ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > settle_ns(st.st_ctime_ns) else 0
         return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use, links=st.st_nlink)
 
     @classmethod
     def settled(cls, path: bytes, fd: int, use: int = 0) -> Entry:
         """Return an entry for the file ``fd``.  If it is large and has just changed, first wait until its ctime can tell a later change."""
         st = os.fstat(fd)
-        if st.st_size > SMALL and 0 <= (age := time.time_ns() - st.st_ctime_ns) <= SETTLE_NS:
-            time.sleep((SETTLE_NS - age) / 1e9 + 1e-3)
+        if st.st_size > SMALL and 0 <= (age := time.time_ns() - st.st_ctime_ns) <= (needed := settle_ns(st.st_ctime_ns)):
+            time.sleep((needed - age) / 1e9 + 1e-3)
             st = os.fstat(fd)
         return cls.of(path, st, use)
 

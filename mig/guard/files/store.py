@@ -31,10 +31,10 @@ from mig.errors import MigError
 from mig.guard.files import build_tree, contents, local_copies
 from mig.guard.files.changes import Layout
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
-from mig.guard.files.tree_at_mark import SETTLE_NS
 from mig.homefs.undo import files
 from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
+from mig.kernel.timestamps import settle_ns
 from mig.messages import replicas
 from mig.migration import workdir
 
@@ -147,7 +147,7 @@ class Replica:
         if not (self.directory / "laid").exists():
             inodes = [os.lstat(os.fsencode(tree) + path).st_ino for path in self.table.paths()]
             when = time.time_ns()
-            time.sleep(SETTLE_NS / 1e9)  # whatever is changed from now on has a later ctime
+            time.sleep(settle_ns(os.stat(tree).st_ctime_ns) / 1e9)  # whatever is changed from now on has a later ctime
             files.write_atomically(self.directory / "laid", msgpack.packb((when, inodes)))
 
     def lacking(self) -> list[str]:

@@ -10,9 +10,8 @@ from typing import Protocol
 from mig.guard.files.scan import Fact, ScanResult
 from mig.guard.files.table import Content, Entry, Key, Table
 from mig.homefs.undo.records import Found
+from mig.kernel.timestamps import settle_ns
 
-SETTLE_NS = 20_000_000
-"""Age after which a timestamp is reliable: the file system clock only ticks every 10 ms at worst (CONFIG_HZ)."""
 _NOTHING = (0, 0)
 
 
@@ -56,7 +55,7 @@ def table_at_mark(mark: int, began: int, seen: ScanResult, log: Log, used: Set[K
                 if not entry.known:
                     table.parts.append(key)
                 ctime = found.ctime if found else fact.st.st_ctime_ns if fact else 0
-                table.contents[key] = Content(entry.size, entry.mtime, ctime, ctime + SETTLE_NS < began, b"")
+                table.contents[key] = Content(entry.size, entry.mtime, ctime, ctime + settle_ns(ctime) < began, b"")
             table.entries.append(entry)
     return table, lacking
 

@@ -16,9 +16,10 @@ from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.negative_entries import NegativeLeases, may_have_changed
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import NumberOwners
-from mig.homefs.node import CTIME, MODSIZE, SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
+from mig.homefs.node import CTIME, MODSIZE, CacheTimeouts, Node, S, passable, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
 from mig.homefs.special.code_files import is_code
+from mig.kernel.timestamps import SETTLE_NS
 
 
 class StaleEntryError(OSError):

@@ -41,7 +41,7 @@ GROUPS: dict[str, Signs] = {
     "thorough": {
         "chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3", "dnsmasq-base": "dnsmasq",
         "bindfs": "bindfs",
-    },  # fmt: skip
+    },
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {
         "mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh", "dnsmasq-base": "dnsmasq",

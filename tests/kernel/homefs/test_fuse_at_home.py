@@ -1,13 +1,15 @@
-"""On a network or FUSE file system, a descriptor does not keep an inode number from passing to another file. bindfs stands for these."""
+"""Home's files on a file system with reused inode numbers, coarse timestamps or private mounts. bindfs stands for network ones."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.support.kernel import coarse_disk
 from tests.support.kernel.homefs_host import Home, Host, served
 from tests.support.waiting import until
 
@@ -67,3 +69,51 @@ def test_two_files_with_one_number_stay_apart(places: tuple[Home, Host]) -> None
     """)
     assert home.run("for d in 'ab': say(open(f'real/{d}/file').read())").split() == ["a", "b+"]
     assert "same inode number" in home.log.read_text()
+
+
+@pytest.mark.parametrize("top", ["real", "net"])
+def test_an_open_shows_a_change_within_the_same_second(places: tuple[Home, Host], tmp_path: Path, top: str) -> None:
+    home, host = places
+    home.run(f"assert not os.system({coarse_disk.mount_command(tmp_path / 'disk', 'real/a')!r})")
+    guest = host.start(f"for _ in range(9): sys.stdin.readline(); say(open('{top}/a/file').read())")
+    for text in "123456789":
+        Path(f"/proc/{home.pid}/root{home.here}/{top}/a/file").write_text(text)
+        guest.go_on()
+        assert guest.line() == text
+    guest.end()
+
+
+def test_an_open_file_shows_a_change_within_the_same_second(places: tuple[Home, Host], tmp_path: Path) -> None:
+    home, host = places
+    home.run(f"assert not os.system({coarse_disk.mount_command(tmp_path / 'disk', 'real/a')!r})")
+    guest = host.start("""
+        say("ready"); sys.stdin.readline()
+        say(os.pread(fd := os.open("net/a/file", os.O_RDONLY), 3, 0).decode())
+        assert any(time.sleep(0.1) or os.pread(fd, 3, 0) == b"new" for _ in range(200))
+    """)
+    assert guest.line() == "ready"
+    coarse_disk.wait_for_next_second()
+    with open(f"/proc/{home.pid}/root{home.here}/net/a/file", "wb", buffering=0) as file:
+        file.write(b"old")
+        guest.go_on()
+        assert guest.line() == "old"
+        os.pwrite(file.fileno(), b"new", 0)
+    guest.end()
+
+
+@pytest.mark.parametrize("owner", [1000, 1001])
+def test_a_mount_that_admits_only_the_guests_user_causes_a_warning(places: tuple[Home, Host], owner: int) -> None:
+    home, host = places
+    mounted = home.start(f"""
+        os.mkdir("private"); fd = os.open("/dev/fuse", os.O_RDWR)
+        libc.mount("mine", "private", "fuse.sshfs", 0, f"fd={{fd}},rootmode=40000,user_id={owner},group_id={owner}")
+        say("mounted"); sys.stdin.readline()
+    """)
+    try:
+        assert mounted.line() == "mounted"
+        host.run("os.setgid(1000); os.setuid(1000); os.listdir('.')")
+        assert "allow_other" not in home.log.read_text()
+        host.run("os.setgid(1000); os.setuid(1000); assert not os.path.exists('private/a') and not os.path.exists('private/b')")
+        assert home.log.read_text().count("allow_other") == (owner == 1000)
+    finally:
+        mounted.end()
