@@ -39,6 +39,14 @@ def is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
         return _has_same_path(fd, node.fd) or not is_deleted(node.fd)
 
 
+def is_renumbered(node: Node) -> bool:
+    """Return whether the file of a local node has got another inode number, as a hard link does that an overlay copies up."""
+    try:
+        return not node.is_remote and node.fd >= 0 and ((st := os.stat(node.fd)).st_dev, st.st_ino) != node.key
+    except OSError:
+        return False
+
+
 def _has_same_path(one: int, other: int) -> bool:
     try:
         return os.readlink(f"/proc/self/fd/{one}") == os.readlink(f"/proc/self/fd/{other}")

@@ -46,6 +46,7 @@ from mig.homefs.node import CacheTimeouts, Node
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
 from mig.homefs.request import Request
+from mig.homefs.special import broken_links
 from mig.homefs.special.appends import AppendLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
@@ -232,7 +233,7 @@ class Mount:
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
         self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self.operations.table)))
-        self.operations.table = birth_times.wrap(self.operations.nodes, self.operations.table)
+        self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:
         """Return whether requests may come ahead of the guest."""

@@ -69,6 +69,7 @@ class Node:
     lookups: int = 1
     handles: int = 0  # open files: they pin the descriptor
     regular: bool = False
+    has_links: bool = False  # the guest has found it under several names: mig.homefs.special.broken_links
     is_code: bool = False  # mig.homefs.special.code_files
     socket: bool = False
     virtual: bool = False  # below /sys, or synthetic

@@ -99,16 +99,18 @@ class NodeIndex:
     def _find(self, fd: int, st: os.stat_result, parent: int, name: bytes) -> list[Node]:
         """Return the nodes of the file ``fd``, which was found as ``name`` in ``parent``.  Needs the lock.
 
-        Those of a deleted file with its inode number are parked for good.
+        Those of a file that has lost its inode number are parked for good.
         """
         found = []
         for node in self.aliases((st.st_dev, st.st_ino)):
-            if node.fd < 0 and node.is_remote and not node.is_on_nfs and (node.parent, node.name) != (parent, name):
+            is_elsewhere = node.parent != parent or node.name != name
+            if node.fd < 0 and node.is_remote and not node.is_on_nfs and is_elsewhere:
                 with contextlib.suppress(OSError):  # its handle is valid only while it is open
                     self._reopen(node)
-            if (node.fd >= 0 and not node.is_remote) or identity.is_file_of(node, fd, st):
+            is_renumbered = node.regular and (is_elsewhere or node.has_links) and identity.is_renumbered(node)
+            if not is_renumbered and ((node.fd >= 0 and not node.is_remote) or identity.is_file_of(node, fd, st)):
                 found.append(node)
-            elif node.id != ROOT_ID and (node.fd < 0 or identity.is_deleted(node.fd)):
+            elif node.id != ROOT_ID and (is_renumbered or node.fd < 0 or identity.is_deleted(node.fd)):
                 self._unindex(node)
                 node.parked = True
             elif self.collision is None and identity.is_another_file(node, st):

@@ -177,7 +177,7 @@ class NodeTable(CachedMetadata):
                 if stat.S_ISDIR(st.st_mode):
                     node = bind_mounts.choose_alias(found, fd, parent, name)
                 elif node.parent != parent or node.name != name:
-                    is_read_only = self._add_name(node, fd, parent, name)
+                    is_read_only, node.has_links = self._add_name(node, fd, parent, name), st.st_nlink > 1
             if node is None:
                 node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:

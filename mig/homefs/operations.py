@@ -360,9 +360,16 @@ class Operations(NameOperations):
         self.nodes.changed(r.node, 0 if flags & p.WRITE_CACHE else offset + n)
         return p.WRITE_OUT.pack(n, 0)
 
-    def lseek(self, r: Request) -> bytes:
+    def lseek(self, r: Request) -> bytes | Deferred:
+        """Find data or a hole.  An invalidation first writes back any dirty mapped pages; for CRIU the keeper has done that."""
         fh, offset, whence = p.LSEEK_IN.unpack_from(r.body)
-        return p.LSEEK_OUT.pack(os.lseek(self.handles.file(fh).fd, offset, whence))
+
+        def reply() -> bytes:
+            return p.LSEEK_OUT.pack(os.lseek(self.handles.file(fh).fd, offset, whence))
+
+        node = self.nodes.get(r.node)
+        may_be_dirty = r.uid and node.read and any(f.flags & os.O_RDWR for f in self.handles.of_node(r.node))
+        return Deferred(partial(self._invalidate, node.key), reply) if may_be_dirty else reply()
 
     def fallocate(self, r: Request) -> bytes:
         fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(r.body)

@@ -178,3 +178,14 @@ def test_a_full_disk_fails_the_write_back(home: Home, host: Host, agent: Agent, 
     """)
     (told,) = until(lambda: agent.told, "the agent is told")
     assert told["why"].endswith("/small/file could not be stored: No space left on device")
+
+
+def test_a_dirty_mapped_page_is_no_hole(host: Host) -> None:
+    host.run("""
+        fd = os.open("sparse", os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 8 << 20); m = mmap.mmap(fd, 0)
+        os.setgid(1000); os.setuid(1000)
+        assert fails(os.lseek, fd, 0, os.SEEK_DATA) == "ENXIO"
+        for at in (6 << 20, 1 << 20):
+            m[at] = 1
+            assert os.lseek(fd, 0, os.SEEK_DATA) <= at < os.lseek(fd, at, os.SEEK_HOLE)
+    """)

@@ -117,3 +117,26 @@ def test_a_mount_that_admits_only_the_guests_user_causes_a_warning(places: tuple
         assert home.log.read_text().count("allow_other") == (owner == 1000)
     finally:
         mounted.end()
+
+
+def _overlay_with_links(home: Home) -> None:
+    """Mount an overlay ``m``, in whose lower layer ``a`` and ``b`` are hard links. A change to either makes it a file of its own."""
+    home.run("""
+        os.chdir("small"); list(map(os.mkdir, "luwm")); open("l/a", "w").write("old"); os.link("l/a", "l/b")
+        libc.mount("overlay", "m", "overlay", 0, "lowerdir=l,upperdir=u,workdir=w,index=off")
+    """)
+
+
+def test_a_link_in_an_overlay_keeps_its_contents_when_the_other_is_written(places: tuple[Home, Host]) -> None:
+    home, host = places
+    _overlay_with_links(home)
+    assert host.run("os.chdir('small/m'); open('a', 'w').write('new'); say(open('b').read() + open('a').read())") == "oldnew"
+    assert "hard link" not in home.log.read_text()
+
+
+@pytest.mark.parametrize("change", ["open('b', 'w')", "os.chmod('b', 0o600)"])
+def test_a_change_that_may_have_hit_the_other_link_is_reported(places: tuple[Home, Host], change: str) -> None:
+    home, host = places
+    _overlay_with_links(home)
+    host.run(f"os.chdir('small/m'); held = [os.open(name, os.O_PATH) for name in 'ab']; {change}")
+    assert "hard link" in home.log.read_text()
