@@ -49,6 +49,7 @@ class Fault(StrEnum):
     MID_POSTCOPY = "mid_postcopy"  # pager (destination) or page source, half of the memory after the resume
     BEFORE_EXIT = "before_exit"  # keeper, home has the exited guest's output, but not its status
     AFTER_EXIT = "after_exit"  # keeper, the guest's exit or loss is sent
+    BEFORE_QUIT = "before_quit"  # agent, its life cycle is over, and its socket still open
 
 
 class InjectedFault(Exception):

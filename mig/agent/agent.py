@@ -14,7 +14,7 @@ import time
 from functools import partial
 from typing import NamedTuple
 
-from mig import job_stderr, losses, wire
+from mig import faults, job_stderr, losses, wire
 from mig.agent import cgroups, keeper_link
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -138,6 +138,7 @@ class Agent:
         g.tasks.spawn(self.children.parent_death.watch_parent())
         g.tasks.spawn(idle_exit.watch(g))
         await self._done.wait()
+        await faults.reach(faults.Fault.BEFORE_QUIT)
         g.tasks.cancel()
         with g.reporting_errors():
             await self.moves.close()
@@ -206,6 +207,9 @@ class Agent:
     async def _obey(self, m: wire.Map, reply: Reply) -> None:
         g = self.guest
         match read(m, *orders.ORDERS, split.Split):
+            case orders.Move() | orders.Revive() if g.life.state is lc.State.DONE:
+                why = f"the home agent of {g.name} on {g.node.name} is exiting; nothing was done"
+                await reply(orders.Moved(ok=False, error=CannotMove(why, hint="try again").to_wire()))
             case split.Split() as order:
                 await self.parts.serve(order, reply)
             case watch.Look(part=int(pid)):
