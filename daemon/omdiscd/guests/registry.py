@@ -96,6 +96,19 @@ def _inode(path: Path) -> int:
         return 0
 
 
+def _unlink_if_same(path: Path, inode: int) -> bool:
+    """Remove ``path``, and return False instead if a new helper has replaced ``inode`` there. unlink(2) cannot check that atomically."""
+    try:
+        aside = path.rename(path.with_suffix(".stale"))
+    except FileNotFoundError:
+        return True
+    if not (is_same := _inode(aside) == inode):
+        with contextlib.suppress(FileExistsError):  # replaced once more
+            path.hardlink_to(aside)
+    aside.unlink()
+    return is_same
+
+
 def _is_alive(pid: int) -> bool:
     try:
         return not procfs.stat(pid).is_exiting
@@ -166,11 +179,12 @@ class Guests:
 
     def _connect(self, path: Path, role: str) -> None:
         s = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        inode = _inode(path)
         try:
             s.connect(str(path))  # a unix socket connects at once
         except OSError as e:
             s.close()
-            self._unreachable(path, e)
+            self._unreachable(path, inode, e)
             return
         self._refused.pop(path, None)
         link = self.links[path] = Link(path, role, s)
@@ -196,15 +210,15 @@ class Guests:
         if role == "agent" and not (path.exists() and link.state and _is_alive(link.state.helper)):  # else the next look finds it again
             self.on_agent_gone(int(path.stem), link.state)
 
-    def _unreachable(self, path: Path, e: OSError) -> None:
+    def _unreachable(self, path: Path, inode: int, e: OSError) -> None:
         if not isinstance(e, ConnectionRefusedError):  # it is gone, or its owner lives and has a full backlog
             self._refused.pop(path, None)
         elif time.monotonic() - self._refused.setdefault(path, time.monotonic()) > _STALE:
-            log.info("nobody listens on %s: removed", path)
-            path.unlink(missing_ok=True)
             self._refused.pop(path)
-            if path.parent == paths.AGENTS:
-                self.on_agent_gone(int(path.stem), None)
+            if _unlink_if_same(path, inode):
+                log.info("nobody listens on %s: removed", path)
+                if path.parent == paths.AGENTS:
+                    self.on_agent_gone(int(path.stem), None)
 
     def _message(self, link: Link, m: wire.Map) -> None:
         match read(m, *NEWS):
