@@ -36,7 +36,7 @@ from mig import paths, wire
 from mig.errors import BadInput
 from mig.homefs.undo import files
 from mig.homefs.undo.writer import durable
-from mig.homefs.undo.writer.generation import remove_generation
+from mig.homefs.undo.writer.generation import Generation, remove_generation
 from mig.kernel import pidfd
 from mig.memory.checkpoint_pages import THERE, Memory
 from mig.memory.checkpoint_pages import Damaged as Damaged
@@ -176,17 +176,18 @@ class CheckpointDir:
     def adopt(self, old: CheckpointDir, number: int, about: About) -> int:
         """Take over the checkpoint ``number`` from the dead process ``old`` for its successor, and return its new number.
 
-        Home's files must already be rolled back to that checkpoint, and synced.
+        Home's files must already be rolled back to that checkpoint, and synced.  After each step the job can be recovered again.
         """
         shutil.rmtree(self.directory, ignore_errors=True)
-        (old.directory / _IN_ORDER).unlink(missing_ok=True)
-        _write(old.directory / "about", dataclasses.asdict(about))
-        old.drop(n for n in old.numbers() if n != number)
-        (old.directory / str(number)).rename(old.directory / str(number + 1))
-        if (mark := old.undo / str(number)).exists():
-            remove_generation(str(old.undo), number + 1)
-            mark.rename(old.undo / str(number + 1))
+        old.drop(n for n in old.numbers() if n != number)  # first: the later ones have no marks, and must never become trusted
+        files.sync(str(old.directory))
+        Generation(str(old.undo), number + 1).close()
         durable.note(str(old.undo), number + 1)
+        old.note(about)
+        (old.directory / _IN_ORDER).unlink(missing_ok=True)
+        (old.directory / str(number)).rename(old.directory / str(number + 1))
+        files.sync(str(old.directory))
+        remove_generation(str(old.undo), number)
         old.directory.rename(self.directory)
         return number + 1
 
