@@ -32,8 +32,8 @@ NAMES = {
 """Maps each helper's module to its command name, which the kernel limits to 15 bytes."""
 STANDBY = "mig-standby"
 """The name of a helper that waits for its next guest."""
-PLACEHOLDER = "mig-recover"
-"""The name of the process that holds a job's PID from ``mosctl recover`` until it is the job's deputy."""
+PLACEHOLDER = "mig-recover/pid"
+"""The name of the process that holds a job's PID from ``mosctl recover`` until it is the job's deputy. No exec gives a name a slash."""
 
 
 def apply(module: str) -> None:

@@ -88,7 +88,7 @@ def resume(directory: Path, *, force: bool = False, replica: str = "") -> mosctl
         undo.callback(drop, name)
         try:
             job = mosctl_recover.start(name, force=force)
-        except CannotMove as e:
+        except MigError as e:
             if "mosctl recover" in e.hint:  # the imported checkpoint that it names is about to be dropped
                 e.hint = e.hint.replace("mosctl recover", "mosctl resume").replace(name.partition("/")[0], str(directory))
             raise

@@ -43,7 +43,10 @@ class Restarted(NamedTuple):
 
 
 def start(name: str, *, force: bool = False) -> Restarted:
-    """Restart the job of checkpoint ``name``. Raises :class:`MigError`."""
+    """Restart the job of checkpoint ``name``. Raises :class:`MigError`.
+
+    SIGINT cancels the recovery until the agent has frozen the placeholder. After that it has no effect on this process.
+    """
     with Client() as client:
         request = partial(client.call, "recover", wait=WAIT_S, checkpoint=name, force=force)
         job = request()
@@ -52,16 +55,14 @@ def start(name: str, *, force: bool = False) -> Restarted:
             return Restarted(0, [])
         ends, pumps, terminal = _ends(job["needs"])
         pid, placeholder = _fork_placeholder(request, int(job["pid"]), ends, terminal)
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+            signal.signal(signal.SIGINT, lambda *_: _cancel(placeholder))
         try:
             with placeholder:
                 request(pid=pid, ends=ends)
         except (MigError, Lost):  # the agent outlives omdiscd, and SIGKILL for a deputy would delete the job's checkpoints
             if not _becomes_deputy(pid):
                 raise
-        except BaseException:
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-            raise
     print(f"{job['comm']} ({pid}) goes on", file=sys.stderr)
     if any(n["kind"] == "pipe" and n["dir"] == "r" and not n.get("ended") for n in job["needs"]):
         print(f"{job['comm']} ({pid}): {CUT_OFF}", file=sys.stderr)
@@ -70,6 +71,13 @@ def start(name: str, *, force: bool = False) -> Restarted:
     for pump in pumps:
         pump.start()
     return Restarted(pid, [p for p in pumps if not p.daemon])
+
+
+def _cancel(placeholder: socket.socket) -> None:
+    """Release the placeholder. Only the agent's answer tells whether that was in time."""
+    if placeholder.fileno() >= 0:
+        placeholder.close()
+        print("interrupted; waiting for the recovery to stop", file=sys.stderr)
 
 
 def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
@@ -93,17 +101,22 @@ def _fork_once(ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]
     """Fork a placeholder, and wait until it has set up the descriptors and the session that the deputy inherits."""
     name, (ours, theirs) = procfs.comm(os.getpid()), socket.socketpair()
     libc.set_name(process_names.PLACEHOLDER)  # inherited, so that omdiscd never takes the child for the job
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the deputy forwards those that are pending to the job
     try:
         if not (pid := os.fork()):
             _run_placeholder(ends, terminal, theirs)
     finally:
         libc.set_name(name)
         theirs.close()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     ours.recv(1)
     return pid, ours
 
 
 def _run_placeholder(ends: dict[int, int], terminal: int, parent: socket.socket) -> NoReturn:
+    for sig in (signal.SIGINT, signal.SIGQUIT):  # these keys are meant for the recovery, and would end the job
+        signal.signal(sig, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [sig])  # a blocked signal is queued even if it is ignored
     for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, parent.fileno(), *ends.values()}:
         with contextlib.suppress(OSError):  # that of the listing
             os.close(fd)  # with our end of a pipe open here too, the job would never find it closed

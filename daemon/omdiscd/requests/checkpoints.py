@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mig import timeouts
-from mig.checkpoints import disk, listing
+from mig.checkpoints import disk, exclusion, listing
 from mig.checkpoints.disk import About, CheckpointDir
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
 from mig.guard import failback, state, takeover
@@ -90,7 +90,11 @@ class CheckpointOperations:
         m = call.read(c.Recover)
         if guarded(m.checkpoint):
             await self._take_over(call, m)
-        async with self.results.busy(m.checkpoint.partition("/")[0]):
+        kept = CheckpointDir.named(m.checkpoint.partition("/")[0])
+        has_existed = bool(m.pid) or os.path.exists(kept.directory)
+        async with self.results.busy(kept.name):
+            if has_existed and not os.path.exists(kept.directory):
+                raise exclusion.superseded(kept, self.mover.targets.me().name)
             return await self._recover(call, m)
 
     async def _recover(self, call: Call, m: c.Recover) -> c.Recovered:

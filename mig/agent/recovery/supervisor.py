@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
 import time
-from collections.abc import AsyncIterator
 
-from mig import faults, systemd, timeouts
+from mig import faults, systemd
 from mig.agent import cgroups
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -29,9 +27,8 @@ from mig.agent.resources.resources import Resources
 from mig.agent.signals import SignalForwarder
 from mig.agent.stall_reason import Cause
 from mig.agent.termination.exit_report import ExitReport
-from mig.checkpoints import CUT_OFF, disk
+from mig.checkpoints import CUT_OFF, exclusion
 from mig.checkpoints.disk import ENDED, CheckpointDir, Damaged
-from mig.checkpoints.lease import longest_s
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as guard_state
@@ -392,8 +389,8 @@ class Supervisor:
         await g.until(lambda life: not life.is_busy)
         g.post(lc.MoveAdvanced(lc.Move.SETTLING))
         try:
-            old, _ = disk.find(order.checkpoint)
-            async with _exclusive(old):
+            old = CheckpointDir.named(order.checkpoint.partition("/")[0])
+            async with exclusion.exclusive(old, g.node.name):
                 taken = await self._revive(order, old)
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot be resumed: {e}")
@@ -413,10 +410,9 @@ class Supervisor:
     async def _revive(self, order: orders.Revive, old: CheckpointDir) -> float:
         """Return the wall time at which the checkpoint was taken."""
         g = self._guest
-        await _wait_until_fenced(old)
+        await exclusion.wait_until_fenced(old)
         await faults.reach(faults.Fault.BEFORE_ADOPTED)
-        if not pidfd.still(g.who):
-            raise MoveFailed(f"{order.checkpoint} is not resumed: process {g.pid}, which was to become its deputy, has exited")
+        self._check_placeholder(old)
         try:
             state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
         except (CannotMove, Damaged):
@@ -446,12 +442,23 @@ class Supervisor:
         finally:
             await source.close()
         if result.outcome is not Outcome.ARRIVED:
+            self._check_placeholder(self._checkpoints.kept)
             raise as_error(result, f"{g.name} could not be restarted", g.node.name, left="saved")
         self._checkpoints.kept.clear_restart()
         g.set_host(g.node)
         self._schedule_next()
         self._survive_shutdown()
         return state.taken
+
+    def _check_placeholder(self, kept: CheckpointDir) -> None:
+        """Raise :class:`MoveFailed` if the process that is to become the deputy has exited."""
+        g = self._guest
+        if not pidfd.still(g.who) or procfs.is_exiting(g.pid):
+            raise MoveFailed(
+                f"{kept.about().comm} is not resumed on {g.node.name}; it does not run, and its checkpoint is kept",
+                reasons=[f"process {g.pid}, which was to become its deputy, has exited"],
+                hint=f"to try again: mosctl recover {kept.name}",
+            )
 
 
 def next_in(every: float, number: int, age: float, *, guarded: bool) -> float:
@@ -463,23 +470,3 @@ def next_in(every: float, number: int, age: float, *, guarded: bool) -> float:
     if guarded:
         return min(every, max(SOON_S, age))
     return every if number > 1 else min(every, SECOND_S)
-
-
-@contextlib.asynccontextmanager
-async def _exclusive(kept: CheckpointDir) -> AsyncIterator[None]:
-    """Wait for another recovery of the job, which may have outlived its omdiscd, and exclude further ones."""
-    with contextlib.ExitStack() as stack:
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                stack.enter_context(kept.recovery_lock())
-                break
-            await asyncio.sleep(_SETTLE_S)
-        yield
-
-
-async def _wait_until_fenced(kept: CheckpointDir) -> None:
-    """Wait until the last lease that the job's previous agent can have granted has expired (:mod:`mig.cell.lease`)."""
-    silent = 0.0
-    if kept.about().boot != pidfd.boot_id():
-        silent = procfs.age_s(1)
-    await asyncio.sleep(max(0.0, longest_s(timeouts.factor()) - silent))

@@ -87,7 +87,9 @@ class Run:
         run = RunDirectory.create(self._directory, is_resumed=(self._directory / READY).exists())
         try:
             if is_resumed:
+                on_sigint = signal.getsignal(signal.SIGINT)
                 pid = mosctl_export.resume(self._directory, replica=str(run.path)).pid
+                signal.signal(signal.SIGINT, on_sigint)
                 say(f"resumed from {self._directory} on {os.uname().nodename}")
                 return pid, run
             with open(self._output, "wb") as out, open(os.devnull, "rb") as nothing:
