@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from mig.checkpoints.disk import CheckpointDir
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Faults, Job, nothing_left
 from tests.support.faults.checkpointed_job import checkpoints
@@ -121,3 +122,29 @@ def test_the_loser_of_two_recoveries_is_told_so(lab: LabUnderTest, job: Job, nam
     lab.signal(HOME, winner, signal.SIGCONT)
     resumes(lab, job, winner)
     assert "another recovery" in said and "mosps" in said, said
+
+
+def test_a_failed_recovery_keeps_the_checkpoint_s_name(lab: LabUnderTest, job: Job, name: str, faults: Faults) -> None:
+    faults.set(HOME, "before_commit", "fail")
+    assert lab.run(HOME, ["mosctl", "recover", name]).returncode
+    faults.clear(HOME, "before_commit")
+    assert checkpoints(lab) == [name]
+    resumes(lab, job, lab.spawn(HOME, ["mosctl", "recover", name]))
+
+
+@pytest.mark.parametrize("action", ["fail", "die"])
+def test_a_failed_resume_leaves_no_copy_for_the_next_boot(lab: LabUnderTest, faults: Faults, action: str) -> None:
+    """The exported checkpoint is ready again, so the job would run twice."""
+    directory = f"/var/tmp/resume-{action}"
+    pid = lab.spawn(HOME, "exec mosrun -q -h -A 1h sleep 999 >/dev/null 2>&1", 1000)
+    lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", pid=pid, outcome="saved"), "it is saved")
+    lab.run(HOME, ["mosctl", "export", str(pid), directory], 1000, check=True)
+    faults.set(HOME, "before_commit", action)
+    assert lab.run(HOME, ["mosctl", "resume", directory], 1000).returncode and faults.hit(HOME, "before_commit")
+    faults.clear(HOME, "before_commit")
+    assert lab.path(HOME, f"{directory}/checkpoint").exists()
+    for left in checkpoints(lab):
+        waits = CheckpointDir(lab.path(HOME, f"/var/lib/mig/checkpoints/{left}")).about().failed
+        lab.ask(HOME, "drop checkpoint", checkpoint=left)
+        assert waits and action == "die"
+    nothing_left(lab)

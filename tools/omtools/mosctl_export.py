@@ -85,7 +85,7 @@ def resume(directory: Path, *, force: bool = False, replica: str = "") -> mosctl
                             to.sendall(data)
 
                 name = _transfer("import checkpoint", load, force=force, replica=replica)["checkpoint"]
-        undo.callback(drop, name)
+        undo.callback(drop, name.partition("/")[0])  # a recovery renumbers the checkpoint
         try:
             job = mosctl_recover.start(name, force=force)
         except MigError as e:

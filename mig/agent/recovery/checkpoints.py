@@ -373,7 +373,7 @@ class Checkpoints:
         self.every, self._opened = about.every, True
         self._set_keep(about.keep)
         self._flags, self.strict = about.flags, about.strict
-        about.failed, about.placement, about.agent = False, Placement.of(about.pid).to_map(), _own_identity()
+        about.placement, about.agent = Placement.of(about.pid).to_map(), _own_identity()
         self.number = self._restarted_from = self.kept.adopt(old, number, about)
         self.files.on_adopted()
         self._resources.set_root(about.root)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import signal
 import time
@@ -409,7 +410,7 @@ class Supervisor:
 
     async def _revive(self, order: orders.Revive, old: CheckpointDir) -> float:
         """Return the wall time at which the checkpoint was taken."""
-        g = self._guest
+        g, kept = self._guest, self._checkpoints.kept
         await exclusion.wait_until_fenced(old)
         await faults.reach(faults.Fault.BEFORE_ADOPTED)
         self._check_placeholder(old)
@@ -425,7 +426,7 @@ class Supervisor:
             self._guard.start(guarded, has_replica=True)
         self._require_lease()
         g.resume_as(f := state.facts)
-        title = "\0".join([f.comm, *self._checkpoints.kept.about().command])[:MAX_TITLE]
+        title = "\0".join([f.comm, *kept.about().command])[:MAX_TITLE]
         self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
         g.update(uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
@@ -442,9 +443,13 @@ class Supervisor:
         finally:
             await source.close()
         if result.outcome is not Outcome.ARRIVED:
-            self._check_placeholder(self._checkpoints.kept)
+            kept.directory.rename(old.directory)  # the caller retries, reverts or drops it by that name
+            self._check_placeholder(old)
             raise as_error(result, f"{g.name} could not be restarted", g.node.name, left="saved")
-        self._checkpoints.kept.clear_restart()
+        kept.clear_restart()
+        with g.reporting_errors():
+            if not g.life.is_over and (about := kept.about()).failed:  # only now may a boot restart it
+                kept.note(dataclasses.replace(about, failed=False))
         g.set_host(g.node)
         self._schedule_next()
         self._survive_shutdown()
