@@ -58,7 +58,14 @@ async def _back(kept: CheckpointDir, g: Guarded) -> nodes.Permit:
 
 async def _refused_at_guard(about: About) -> Refused | None:
     """Return why a job that this node had taken over must not resume here, or None."""
-    g = state.of(state.job(state.of_tree(about.root)).about())
+    what, job = f"{about.comm} ({about.pid})", state.of_tree(about.root)
+    g = state.of(state.job(job).about())
+    if not state.is_taken(job):
+        return Refused(f"{what} does not resume yet", reasons=["its takeover is incomplete, and is retried"], hint="see mosctl events")
+    if state.ended(job) is not None:  # its agent died before it had removed the checkpoints
+        out = Refused(f"{what} has ended on this node, its guard", hint="its home fetches the results")
+        out.final = True
+        return out
     if g is None:
         return None
     gone = bool(state.yielded(g.job))
@@ -67,7 +74,7 @@ async def _refused_at_guard(about: About) -> Refused | None:
             gone = not (await ask(g.node(g.home), nodes.AskWanted(job=g.job), nodes.Wanted)).yes
     if not gone:
         return None
-    out = Refused(f"{about.comm} ({about.pid}) continues at its home {g.node(g.home).name}", hint="run mosps -a there")
+    out = Refused(f"{what} continues at its home {g.node(g.home).name}", hint="run mosps -a there")
     out.final = True
     return out
 

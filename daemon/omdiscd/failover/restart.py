@@ -1,4 +1,4 @@
-"""Restarts jobs of ``mosrun -A`` from their last checkpoint, unattended, after a reboot or the death of their agent.
+"""Restarts jobs of ``mosrun -A`` from their last checkpoint, unattended, after a reboot, a takeover or the death of their agent.
 
 Each job is started by running ``mosctl recover`` as its user. Its terminal is gone, so its output goes to a file in its start directory.
 """
@@ -28,7 +28,6 @@ from omdiscd.failover import restart_cgroups
 
 log = logging.getLogger(__name__)
 
-_started: set[str] = set()
 _scheduled: set[str] = set()
 waiting: dict[str, str] = {}
 """The reason and remedy for each job that cannot restart here until someone decides, by checkpoint name."""
@@ -41,7 +40,7 @@ RETRIES = 3
 async def after_reboot(events: Events) -> None:
     """Restart all jobs with periodic checkpoints that a reboot interrupted."""
     await asyncio.sleep(SETTLED_S)
-    await asyncio.gather(*(_start_when_permitted(kept, about, events) for kept, about in _interrupted_jobs()))
+    await asyncio.gather(*(start(kept, about, events) for kept, about in _interrupted_jobs()))
 
 
 async def after_agent_death(who: ProcessId, events: Events) -> None:
@@ -49,7 +48,7 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
     kept = CheckpointDir.of(who)
     try:
         if kept.numbers() and _restarts_by_itself(about := kept.about()):
-            await _start_when_permitted(kept, about, events)
+            await start(kept, about, events)
     except Damaged as e:
         log.warning("%s", e)
 
@@ -71,7 +70,7 @@ async def retry_interrupted(events: Events) -> None:
                     continue
                 retries[inode] += 1
                 if retries[inode] <= RETRIES:
-                    tasks.spawn(_start_when_permitted(kept, about, events))
+                    tasks.spawn(start(kept, about, events))
                 else:
                     kept.clear_restart()
                     why = f"its restart has failed {RETRIES + 1} times; to try again: mosctl recover {kept.name}"
@@ -101,17 +100,16 @@ def _interrupted_jobs() -> Iterator[tuple[CheckpointDir, About]]:
             yield kept, about
 
 
-async def _start_when_permitted(kept: CheckpointDir, about: About, events: Events) -> None:
-    """Restart a job as soon as that is permitted, unless its guard has taken it over."""
+async def start(kept: CheckpointDir, about: About, events: Events) -> None:
+    """Restart a job as soon as that is permitted and wait for its exit, unless another node has it or this daemon is at it already."""
+    with contextlib.suppress(OSError):  # a full disk prevents only the retries
+        kept.record_restart()
     if kept.name in _scheduled:
         return
     _scheduled.add(kept.name)
     try:
-        if not about.root:  # on a guard, home takes back a job that does not run
-            with contextlib.suppress(OSError):  # a full disk prevents only the retries
-                kept.record_restart()
         if await _wait_for_permission(kept, about, events):
-            await start(kept, about, events)
+            await _run(kept, about, events)
     finally:
         _scheduled.discard(kept.name)
 
@@ -127,7 +125,7 @@ async def _wait_for_permission(kept: CheckpointDir, about: About, events: Events
             if why.final:
                 if not about.root:
                     kept.record_takeover("taken")
-                    kept.clear_restart()
+                kept.clear_restart()
                 return False
             waiting[kept.name] = "; ".join([*why.reasons, why.hint])
             await asyncio.sleep(SETTLED_S)
@@ -145,13 +143,9 @@ def output(kept: CheckpointDir, about: About, *, on_guard: bool) -> str:
     return path
 
 
-async def start(kept: CheckpointDir, about: About, events: Events) -> None:
-    """Restart a job from its checkpoint and wait for it to exit. Does nothing if this daemon is already running that job."""
-    if kept.name in _started:
-        return
-    _started.add(kept.name)
+async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
+    """Run ``mosctl recover`` for a job, and wait for it to exit."""
     what = f"{about.comm} ({about.pid})"
-    child = None
     try:
         file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
         command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
@@ -169,12 +163,8 @@ async def start(kept: CheckpointDir, about: About, events: Events) -> None:
     except OSError as e:
         events.add("recover", pid=about.pid, comm=about.comm, outcome="failed", error=str(e), reason=f"{kept.name} stays")
         return
-    finally:
-        if child is None:
-            _started.discard(kept.name)
     log.info("%s is restarted from its checkpoint %s; it writes to %s", what, kept.name, file)
     with open(os.pidfd_open(child.pid), "rb", buffering=0) as exited:
         await eventloop.readable(exited.fileno())
-    _started.discard(kept.name)
     if status := child.wait():
         events.add("recover", pid=about.pid, comm=about.comm, outcome="ended", status=status, reason=f"its last output is in {file}")
