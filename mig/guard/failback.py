@@ -91,8 +91,8 @@ def wanted(job: str) -> bool:
 async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bool]) -> AsyncIterator[None]:
     """Bracket a forced restart of the job here.  The job loses its guard if that has taken it over or does not answer.
 
-    The guard's copy is stopped first.  If the restart fails, everything is reverted.  ``heard`` tells whether the pool sees the guard.
-    Raises :class:`CannotMove` if it is uncertain that only one copy would run.
+    The guard's copy is stopped first.  If the restart fails and the checkpoint is still ``kept``, everything is reverted.  ``heard`` tells
+    whether the pool sees the guard.  Raises :class:`CannotMove` if it is uncertain that only one copy would run.
     """
     g, elsewhere = state.of(about), kept.elsewhere
     if g is None or not await yields(kept, about, heard=heard):
@@ -103,15 +103,17 @@ async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bo
     kept.clear_takeover()
     try:
         yield
-    except BaseException:
+    except Exception:  # not a cancellation: the agent outlives omdiscd, and may complete the restart
         if kept.numbers():
             kept.note(about)
             if elsewhere:
                 kept.record_takeover(elsewhere)
-        with contextlib.suppress(*SILENT):
-            await ask(g.node(g.guard), nodes.Yield(job=g.job, back=True), nodes.Yielded)
+            with contextlib.suppress(*SILENT):
+                await ask(g.node(g.guard), nodes.Yield(job=g.job, back=True), nodes.Yielded)
         raise
-    state.note_over(g)
+    finally:
+        if not kept.directory.exists():  # an agent has adopted the job, without a guard
+            state.note_over(g)
 
 
 async def yields(kept: CheckpointDir, about: About, *, heard: Callable[[], bool]) -> bool:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Faults
-from tests.support.faults.checkpointed_job import Expected, expected
+from tests.support.faults.checkpointed_job import Expected, checkpoints, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
 from tests.support.faults.helpers import kill
 
@@ -34,3 +34,30 @@ def test_an_interrupted_takeover_is_completed(lab: LabUnderTest, expected: Expec
     lab.wait_for(lambda: job.has_been(GUARD, "end", "ended"), "it ends")
     lab.start(HOME)
     home_has_all(lab, job, expected)
+
+
+@pytest.mark.parametrize("victim", ["agent", "omdiscd"])
+def test_an_interrupted_failback_leaves_one_copy(lab: LabUnderTest, expected: Expected, faults: Faults, victim: str) -> None:
+    job = Guarded(lab, f"failback-{victim}", "-N", "n2")
+    lab.kill(HOME)
+    lab.wait_for(job.taken_over, "its guard resumes it")
+    lab.start(HOME)
+    lab.wait_for(lambda: job.has_been(HOME, "recover", "waits"), "home knows")
+    faults.set(HOME, "before_commit", "hang")
+    mosctl = lab.spawn(HOME, ["mosctl", "recover", "--force", job.name], 1000, cwd="/var/tmp")
+    faults.wait(HOME, "before_commit")
+    kill(lab, HOME, "mig.agent.main") if victim == "agent" else lab.restart_daemon(HOME)
+    faults.clear(HOME, "before_commit")
+    if victim == "agent":
+        lab.wait_for(lambda: not lab.alive(HOME, mosctl), "the recovery fails")
+        mosctl = lab.spawn(HOME, ["mosctl", "recover", *checkpoints(lab)], 1000, cwd="/var/tmp")
+
+    def is_only_at_home() -> bool:
+        running = job.running()
+        assert len(running) <= 1
+        return bool(running) and not lab.ask(GUARD, "checkpoints")["checkpoints"]
+
+    lab.wait_for(is_only_at_home, "it runs, and its guard forgets it")
+    job.let_end()
+    lab.wait_for(lambda: not lab.alive(HOME, mosctl), "it ends")
+    assert job.files() == expected[1]
