@@ -6,14 +6,17 @@ queues are emptied before the dump, and their contents are added to the images i
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 import struct
 from pathlib import Path
 
 from mig.channels import pty_queues
+from mig.channels.tty_modes import TIOCGPTPEER
 from mig.criu import images, layout
 from mig.criu.log import CriuError
+from mig.criu.ttys import MODE_ID
 from mig.kernel import libc, procfs
 from mig.kernel.tty_devices import DEV_PTMX, DEV_TTY, pts_index
 
@@ -28,6 +31,7 @@ class Terminals:
         self._slaves: dict[int, set[str]] = {}  # number -> CRIU's names of it
         self._apart: set[str] = set()  # those that no number tells: hung up, or /dev/tty
         self._unread: dict[int, tuple[bytes, bytes]] = {}
+        self._modes: dict[int, int] = {}  # of the slaves that are closed
         self._own = pts_index(procfs.stat(pid).tty_nr)
         for p, its in targets.items():
             self._look(p, its)
@@ -65,6 +69,8 @@ class Terminals:
             try:
                 if n not in self._slaves and _is_unopened(master):
                     raise CriuError(f"it has created the terminal /dev/pts/{n} and has not opened it yet; try again when it has")
+                if n not in self._slaves:
+                    self._modes[n] = _slave_mode(master)
                 self._unread[n] = pty_queues.take(master)
             finally:
                 os.close(master)
@@ -80,7 +86,7 @@ class Terminals:
                 os.close(master)
 
     def write(self, img_dir: str) -> None:
-        """Write the saved unread data into the images."""
+        """Write the saved unread data and permissions into the images."""
         module = layout.image("tty")
         entries = [
             module.tty_data_entry(tty_id=2 * n + side, data=data)
@@ -88,6 +94,7 @@ class Terminals:
             for side, data in enumerate(unread)
             if data
         ]
+        entries += [module.tty_data_entry(tty_id=MODE_ID + n, data=mode.to_bytes(2)) for n, mode in self._modes.items()]
         if entries:
             magic = struct.pack("<II", layout.magic("IMG_COMMON"), layout.magic("TTY_DATA"))
             images.write_entries(Path(img_dir, "tty-data.img"), magic, entries)
@@ -96,3 +103,11 @@ class Terminals:
 def _is_unopened(master: int) -> bool:
     """Return whether a slave that no descriptor names awaits its first open. A controlling terminal may be open as ``/dev/tty``."""
     return not (pty_queues.flag(master, pty_queues.TIOCGPTLCK) or pty_queues.is_hung_up(master) or os.tcgetpgrp(master))
+
+
+def _slave_mode(master: int) -> int:
+    slave = fcntl.ioctl(master, TIOCGPTPEER, os.O_PATH | os.O_CLOEXEC)  # O_PATH works for a locked one too
+    try:
+        return stat.S_IMODE(os.fstat(slave).st_mode)
+    finally:
+        os.close(slave)

@@ -21,6 +21,8 @@ from mig.records import record
 
 PLAIN = termios.B38400 | termios.CS8 | termios.CREAD
 TERMIOS_NCC = 19
+MODE_ID = 1 << 30
+"""Added to a pty's number, the ID in ``tty-data.img`` of its closed slave's permissions, which CRIU omits. Older versions ignore it."""
 
 
 def warm_up() -> None:
@@ -33,7 +35,7 @@ def warm_up() -> None:
 class Pair:
     """A pseudo-terminal with both ends in the tree.
 
-    ``to_slave``, ``to_master``: what was written and not yet read.
+    ``to_slave``, ``to_master``: what was written and not yet read. ``mode``: the permissions of a closed slave, if they are known.
     """
 
     index: int
@@ -43,6 +45,7 @@ class Pair:
     has_slave: bool = False
     to_slave: bytes = b""
     to_master: bytes = b""
+    mode: int | None = None
 
 
 @record()
@@ -93,6 +96,8 @@ class Images:
             if e.rdev == DEV_PTMX:
                 pair = Pair(e.pty.index, locked=e.locked, packets=e.packet_mode)
                 pair.to_master, pair.to_slave = data.get(e.id, b""), data.get(e.id - 1, b"")
+                if mode := data.get(MODE_ID + pair.index):
+                    pair.mode = int.from_bytes(mode) & 0o777
                 found.pairs[pair.index] = pair
             index = e.pty.index if e.rdev == DEV_PTMX else pts_index(e.rdev)
             if e.sid in self._leaders and index >= 0:

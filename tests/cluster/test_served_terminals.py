@@ -127,3 +127,15 @@ def test_a_terminal_whose_slave_is_not_open(lab: Any) -> None:
         for to in ("n2", "home"):
             s.move(to)
         assert s.ask("os.read(os.open(name, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK), 99).decode()") == "early\n"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_slave_keeps_its_permissions_and_settings(lab: Any, is_open: bool) -> None:
+    with servant(lab, uid=1000) as s:
+        s.do("import termios, tty; m, slave = os.openpty(); name = os.ttyname(slave); os.chmod(name, 0o640); tty.setraw(slave)")
+        s.do("settings = termios.tcgetattr(m)" + ("" if is_open else "; os.close(slave)"))
+        for to in ("n2", "home"):
+            s.move(to)
+            assert s.ask("termios.tcgetattr(m) == settings")
+            assert s.ask("os.stat(name).st_mode & 0o777") == 0o640

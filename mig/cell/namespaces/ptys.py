@@ -47,6 +47,8 @@ class Terminals:
         for n in sorted(self._pairs):
             self._masters[n] = open_numbered("", n)
             os.chown(f"/dev/pts/{n}", uid, -1)  # CRIU restores the owner only of a slave that is open
+            if (mode := self._pairs[n].mode) is not None:
+                os.chmod(f"/dev/pts/{n}", mode)
             fcntl.fcntl(self._masters[n], fcntl.F_SETFL, self._pairs[n].flags)
         if found.dead:
             self._dead, number = open_any()
