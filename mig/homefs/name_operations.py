@@ -14,8 +14,7 @@ from mig.homefs.special import private_mounts
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import inotify, syscalls
-
-RENAME_NOREPLACE, RENAME_EXCHANGE = 1 << 0, 1 << 1
+from mig.kernel.syscalls import RENAME_EXCHANGE
 
 
 class NameOperations:

@@ -23,7 +23,7 @@ from mig.homefs.coherence.mappings import SharedMappings
 from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks.table import LockTable
-from mig.homefs.name_operations import RENAME_EXCHANGE, NameOperations, component
+from mig.homefs.name_operations import NameOperations, component
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
@@ -32,6 +32,7 @@ from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import inotify, openers, procfs, syscalls
+from mig.kernel.syscalls import RENAME_EXCHANGE
 
 __all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operations", "Request"]
 

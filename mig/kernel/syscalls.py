@@ -28,6 +28,7 @@ RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0
 UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38
 F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
+RENAME_NOREPLACE, RENAME_EXCHANGE = 1 << 0, 1 << 1
 FileIds = tuple[int, int, tuple[int, ...]]
 """A thread's file system UID and GID, and its supplementary groups."""
 

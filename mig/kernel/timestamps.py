@@ -12,8 +12,11 @@ def is_coarse(stamp_ns: int) -> bool:
     return stamp_ns % _SECOND == 0
 
 
+def latest(stamp_ns: int) -> int:
+    """Return an upper bound of the times that a file system may have rounded down to this one. FAT stores only even seconds."""
+    return stamp_ns + 2 * _SECOND - stamp_ns % (2 * _SECOND) if is_coarse(stamp_ns) else stamp_ns
+
+
 def settle_ns(stamp_ns: int) -> int:
-    """Return the age from which any further change gets a later timestamp than this one. FAT stores only even seconds."""
-    if not is_coarse(stamp_ns):
-        return SETTLE_NS
-    return SETTLE_NS + (_SECOND if stamp_ns // _SECOND % 2 else 2 * _SECOND)
+    """Return the age from which any further change gets a later timestamp than this one."""
+    return latest(stamp_ns) - stamp_ns + SETTLE_NS

@@ -22,10 +22,10 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import stale_file
-from mig.homefs.name_operations import RENAME_NOREPLACE
 from mig.homefs.node import Node
 from mig.homefs.operations import Operations
 from mig.homefs.request import Deferred, MissingName, Request
+from mig.kernel.syscalls import RENAME_NOREPLACE
 
 MAX_DIRECTORIES = 1024
 MAX_NAMES = 1 << 16

@@ -18,6 +18,7 @@ from tests.support.kernel.forked import Python
 ADOPT = """
 import dataclasses, itertools, os, pathlib, sys
 from mig.checkpoints.disk import CheckpointDir
+from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import pidfd
 old, new = (CheckpointDir(pathlib.Path(sys.argv[1], name)) for name in ("old", "new"))
 about, steps = dataclasses.replace(old.about(), boot=pidfd.boot_id()), itertools.count()
@@ -26,7 +27,7 @@ def die(event, args):
     if is_change and next(steps) == int(sys.argv[2]):
         os._exit(9)
 sys.addaudithook(die)
-new.adopt(old, 2, about)
+Generation(str(new.undo), new.adopt(old, 2, about))  # the file server sets that mark again
 os._exit(0)
 """
 

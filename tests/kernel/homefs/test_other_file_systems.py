@@ -1,9 +1,10 @@
-"""Home's files on a file system with reused inode numbers, coarse timestamps or private mounts. bindfs stands for network ones."""
+"""Home's files on a file system with reused inode numbers, coarse timestamps, private mounts or layers."""
 
 from __future__ import annotations
 
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -140,3 +141,16 @@ def test_a_change_that_may_have_hit_the_other_link_is_reported(places: tuple[Hom
     _overlay_with_links(home)
     host.run(f"os.chdir('small/m'); held = [os.open(name, os.O_PATH) for name in 'ab']; {change}")
     assert "hard link" in home.log.read_text()
+
+
+def test_a_rollback_knows_its_own_changes_by_coarse_timestamps(places: tuple[Home, Host], tmp_path: Path) -> None:
+    home, host = places
+    home.run(f"assert not os.system({coarse_disk.mount_command(tmp_path / 'disk', 'small')!r}); open('small/file', 'w').write('0')")
+    (log := tmp_path / "log").mkdir()
+    for mark in (1, 2):
+        assert home.ask("mark", number=mark, directory=str(log)) == {"op": "marked"}
+        host.run(f"open('small/file', 'r+').write('{mark}')")
+    coarse_disk.wait_for_next_second()
+    time.sleep(0.2)
+    assert [home.ask("undo", to=mark)["conflicts"] for mark in (2, 1)] == [[], []]
+    assert home.run("say(open('small/file').read())") == "0"

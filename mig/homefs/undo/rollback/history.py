@@ -14,6 +14,7 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import Version
 from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.rollback.dir_paths import Directory
+from mig.kernel import timestamps
 
 Name = tuple[Directory, bytes]
 NOTHING: Key = (0, 0)
@@ -276,7 +277,7 @@ class History:
                 return False  # it has been empty all the time: a lock file, which all open with O_TRUNC
         if left.others or contents.state == r.REMOTE:
             return bool(left.others)
-        return left.is_changed(ctime, mtime, links) and not any(a <= ctime <= b for a, b in self._restored)
+        return left.is_changed(ctime, mtime, links) and not any(a <= timestamps.latest(ctime) and ctime <= b for a, b in self._restored)
 
     def may_stay(self) -> set[Directory]:
         """Return the directories that the guest created and that can stay for others' files without harm when the guest repeats its

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import shutil
@@ -14,7 +15,7 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.writer import write_ordering
 from mig.homefs.undo.writer.copy_ahead import CopyAhead
-from mig.kernel import syscalls
+from mig.kernel import libc, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 SLOTS = 4096
@@ -58,6 +59,19 @@ def clear_generation(directory: str, number: int) -> None:
     os.truncate(f"{path}/data", 0)
 
 
+def _replace(new: str, path: str) -> None:
+    """Rename the directory ``new`` to ``path``.  An existing one is replaced atomically, because a checkpoint without a mark is lost."""
+    try:
+        syscalls.renameat2(libc.AT_FDCWD, os.fsencode(new), libc.AT_FDCWD, os.fsencode(path), syscalls.RENAME_EXCHANGE)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.EINVAL):  # there is none, or its file system cannot exchange
+            raise
+        shutil.rmtree(path, ignore_errors=True)
+        os.rename(new, path)
+    else:
+        shutil.rmtree(new, ignore_errors=True)
+
+
 class Generation:
     """The writer of a new, empty generation ``number`` in ``directory``.  Thread-safe.
 
@@ -87,8 +101,7 @@ class Generation:
         self._slots.append(_more(self._seen, 0, SLOTS * r.SLOT_SIZE))
         self._write(r.BEGINNING.pack(r.MAGIC, begun))
         self._new_data, self._new_names = False, True
-        remove_generation(directory, number)
-        os.rename(self._path, directory_of(directory, number))
+        _replace(self._path, directory_of(directory, number))
         self._path = directory_of(directory, number)
         self._earlier = [os.dup(fd) for fd in (before._log, before._seen)] if before is not None else []
 

@@ -18,7 +18,6 @@ from typing import Protocol, TypeVar
 from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
-from mig.homefs.name_operations import RENAME_NOREPLACE
 from mig.homefs.operations import FALLOC_KEEP_SIZE, RENAME_EXCHANGE, Deferred, Operations, Request
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
@@ -26,6 +25,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.touched import PARTIAL, File, Unreadable
 from mig.kernel import syscalls
+from mig.kernel.syscalls import RENAME_NOREPLACE
 
 _EVER = 1 << 62
 """An offset beyond the end of any file."""
