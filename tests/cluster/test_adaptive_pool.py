@@ -510,6 +510,7 @@ def story(lab: Any, logins_and_outs: int, seed: int, guests: int) -> None:
     print(f"{logins_and_outs} logins and outs, seed {seed}: guests printed {counts} numbers; left after {slowest:.2f} s at most")
 
 
+@pytest.mark.thorough
 def test_people_come_and_go_and_no_guest_is_lost(desk: Any) -> None:
     story(desk, 10, 1, 2)
 

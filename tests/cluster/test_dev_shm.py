@@ -123,6 +123,7 @@ def test_robust_mutexes_stay_locked(lab: Any, shm: str) -> None:
         assert s.ask("[libc.pthread_mutex_trylock(m) for m in mutexes]") == [errno.EBUSY] * 2
 
 
+@pytest.mark.thorough
 def test_unlinked_files_with_long_inode_numbers_stay_what_they_are(lab: Any, shm: str) -> None:
     """A host shows one of two files that have the same number with more than the 32 bits that CRIU remembers.  Each is open twice."""
     names = [f"{shm}/{directory}" for directory in "ab"]

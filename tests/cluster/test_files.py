@@ -50,6 +50,7 @@ def test_offsets_and_appending(lab: Any) -> None:
         assert s.ask("oct(os.fstat(w).st_mode)") == "0o100640"
 
 
+@pytest.mark.thorough
 def test_unlinked_and_renamed(lab: Any) -> None:
     with servant(lab) as s:
         s.do("u = os.open('/tmp/u', os.O_RDWR | os.O_CREAT); os.write(u, b'gone'); os.unlink('/tmp/u')")

@@ -64,6 +64,7 @@ f = open(log, "a")
 
 
 @pytest.mark.parametrize("later", [0, pytest.param(1.5, marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_a_log_that_home_rotates_meanwhile(lab: Any, later: float) -> None:
     """``later``: a host may trust names for a second."""
     with servant(lab, 1000) as s:

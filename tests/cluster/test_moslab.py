@@ -235,6 +235,7 @@ def test_cgroups_of_a_node(bare_lab: Any) -> None:
     assert bare_lab.run("n1", [sys.executable, "-c", code], check=True).stdout == "True\n"
 
 
+@pytest.mark.thorough
 def test_the_disk_stays_and_run_does_not(bare_lab: Any) -> None:
     lab = bare_lab
     boot = lab.run("n2", "echo keep > /root/kept; echo lose > /run/lost; cat /proc/sys/kernel/random/boot_id", check=True).stdout

@@ -106,6 +106,7 @@ def test_in_a_job_that_was_moved(lab: Any) -> None:
         assert status == 2 and "process 1 is init" in said, f"home's omdiscd answers, as it does at home: {said}"
 
 
+@pytest.mark.thorough
 def test_the_balancer_spreads_jobs_and_leaves_others_alone(lab: Any) -> None:
     mine = [lab.spawn("n1", ["mosrun", "python3", "-c", LOOP]) for _ in range(3)]
     others = lab.spawn("n1", ["python3", "-c", LOOP])

@@ -98,6 +98,7 @@ def test_daemons_may_die(lab: Any, start: Start) -> None:
     lab.wait_for(lambda: where(lab, t.pid) == "", what="a guest that ended meanwhile is not shown")
 
 
+@pytest.mark.thorough
 def test_the_clock_page_of_a_guest_stays_there_when_it_comes_home(lab: Any) -> None:
     """A thread may stand frozen inside the vdso of a time namespace; without one at home it ended by SIGBUS, about once in 45 moves."""
     pid = lab.spawn("n1", ["python3", "-c", "import time\nwhile True: time.monotonic()"])

@@ -308,6 +308,7 @@ def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Serva
     migrate(lab, guest.pid, "n2")
 
 
+@pytest.mark.thorough
 def test_a_server_comes_home_though_connections_were_closed_at_its_port(lab: Any, guest: Servant) -> None:
     """Home's kernel remembers them for a minute, and gives the port to nobody who does not say SO_REUSEADDR: ranks of Open MPI do not."""
     port = next(_ports)

@@ -155,6 +155,7 @@ print(*(fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) for fd in (0, 1)), hashlib.md5(sys.s
 """
 
 
+@pytest.mark.thorough
 def test_pipes_keep_their_size_and_unread_input(lab: Any) -> None:
     count = 400_000  # more than the pipes at home and in the cell hold together
     shell = lab.spawn("n1", ["bash", "-c", f'seq {count} | {PYTHON} -S -c "$0" | cat', SIZED], uid=1000)

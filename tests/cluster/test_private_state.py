@@ -48,6 +48,7 @@ def test_others_cannot_read_a_checkpoint(lab):
 
 
 @pytest.mark.parametrize("base", ["/var/tmp/mig", "/dev/shm/mig"])
+@pytest.mark.thorough
 def test_a_work_directory_of_another_user_is_ignored(lab, base):
     pid = start(lab)
     migrate(lab, pid, "n2")

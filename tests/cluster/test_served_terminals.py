@@ -45,6 +45,7 @@ def course(lab: Any, uid: int, command: list[str], route: Iterable[str]) -> list
 
 @pytest.mark.parametrize("uid", USERS)
 @pytest.mark.parametrize("server", first(1, SERVERS))
+@pytest.mark.thorough
 def test_a_session_leader_that_serves_a_terminal(lab: Any, uid: int, server: str) -> None:
     at_home = course(lab, uid, SERVERS[server], ())
     assert at_home[3] == "3 11 nothing True"

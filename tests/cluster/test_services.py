@@ -90,6 +90,7 @@ except ConnectionRefusedError:
 """)
 
 
+@pytest.mark.thorough
 def test_empty_and_very_long_messages_arrive(lab: Any, service: Servant, guest: Servant) -> None:
     service.do("global s, d; s = offers('packets', socket.SOCK_SEQPACKET); d = offers('datagrams', socket.SOCK_DGRAM); d.settimeout(120)")
     migrate(lab, guest.pid, "n2")

@@ -47,6 +47,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("job", [name if name == "two guests" else pytest.param(name, marks=pytest.mark.thorough) for name in JOBS])
+@pytest.mark.thorough
 def test_no_record_is_torn(lab: Any, job: str) -> None:
     said = lab.run("n1", f"{SETUP}{JOBS[job]}; test ! -e failed", 1000, check=True)
     assert ast.literal_eval(said.stdout) == {"a": COUNT, "b": COUNT}

@@ -116,6 +116,7 @@ def test_a_new_file_with_a_cached_ones_inode_number_is_another_file(lab: Any) ->
 
 
 @pytest.mark.parametrize("directory", ["/dev/shm", AT, SHARED], ids=["tmpfs", "overlay", "disk"])
+@pytest.mark.thorough
 def test_a_write_through_a_mapping_is_seen_by_this_job_and_the_next(lab: Any, directory: str) -> None:
     names = [f"{directory}/mapped", f"{directory}/mapped.h"]
     increment = f"import mmap\nfor name in {names}: f = open(name, 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] += 1; m.close()"
@@ -179,6 +180,7 @@ def test_a_users_environment_stays_cached_until_one_of_its_files_is_removed(lab:
 
 
 @pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(lab: Any, seeds: int) -> None:
     """Each change follows a job at once, while root's files and all directories linger."""
     top = f"/usr/include/standby-{seeds}"

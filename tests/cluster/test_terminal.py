@@ -227,6 +227,7 @@ def test_size_changed_during_the_move(lab: Any) -> None:
     sh.prompt()
 
 
+@pytest.mark.thorough
 def test_the_terminal_by_its_names(lab: Any) -> None:
     sh = Shell(lab)
     name = sh.run("tty").strip()

@@ -141,6 +141,7 @@ def test_signals_between_members(lab: Any, to: str) -> None:
 
 
 @pytest.mark.parametrize("to", first(1, ["n2", "home"]))
+@pytest.mark.thorough
 def test_children_born_on_the_way(lab: Any, to: str) -> None:
     with servant(lab) as s:
         s.move("n2")
@@ -274,6 +275,7 @@ def test_threads(lab: Any, uid: int) -> None:
         assert s.end() == 0
 
 
+@pytest.mark.thorough
 def test_what_the_kernel_keeps_for_a_process(lab: Any) -> None:
     """Timers, eventfds, epoll sets, pairs of sockets, pipes with content: between members of a tree they stay what they are."""
     with servant(lab) as s:

@@ -71,6 +71,7 @@ class Job:
         assert not [e for e in self.events("recover") if e["pid"] == self.pid]
 
 
+@pytest.mark.thorough
 def test_a_scope_keeps_its_only_process_away_and_at_home(machine: Booted) -> None:
     job = Job(machine)
     job.move("n2")
@@ -85,6 +86,7 @@ def test_a_scope_keeps_its_only_process_away_and_at_home(machine: Booted) -> Non
 
 
 @pytest.mark.parametrize("how", ["stop", pytest.param("kill -s KILL", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_a_job_with_checkpoints_at_home_ends_with_its_unit(machine: Booted, how: str) -> None:
     job = Job(machine, "mosrun -h -A 1")
     job.wait_for(job.saved, "it has a checkpoint")

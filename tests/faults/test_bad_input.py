@@ -248,6 +248,7 @@ def test_mosctl_and_mosps(lab: LabUnderTest, refused: Refusals) -> None:
     refused(2, "mosps", "word")
 
 
+@pytest.mark.thorough
 def test_without_a_daemon(lab: LabUnderTest, refused: Refusals, sleeper: int) -> None:
     lab.signal(HOME, lab.daemon_pid(HOME), 9)
     lab.wait_for(lambda: not lab.daemon_pid(HOME), what="omdiscd ends")

@@ -163,6 +163,7 @@ def _counted(outsider: Outsider, file: str, name: str) -> int:
 
 
 @pytest.mark.parametrize("leg", first(1, ROUTES))
+@pytest.mark.thorough
 def test_what_it_says_first_is_not_taken_for_old(lab: LabUnderTest, clients: tuple[int, Clients], faults: Faults, leg: str) -> None:
     """The kernel of the frozen original sends again what nobody acknowledges, with later time stamps than its copy will have."""
     server, talk = clients

@@ -32,6 +32,7 @@ POINTS = [("n2", "before_running", "fail"), ("n2", "at_barrier", "die"), ("n2", 
 
 
 @pytest.mark.parametrize("fault", first(1, POINTS), ids="-".join)
+@pytest.mark.thorough
 def test_a_start_that_the_host_has_not_accepted_runs_at_home(lab: Any, faults: Faults, fault: tuple[str, str, str]) -> None:
     faults.set(*fault)
     job = start(lab)

@@ -73,6 +73,7 @@ def test_failure_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults, 
 
 
 @pytest.mark.parametrize(("leg", "points"), spread(DESTINATION))
+@pytest.mark.thorough
 def test_death_of_the_destination_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults, leg: str, points: tuple[str, ...]) -> None:
     _, destination, _ = arrange(job, leg)
     for point in points:
@@ -188,6 +189,7 @@ def test_what_a_dead_home_agent_had_taken(lab: LabUnderTest, faults: Faults, poi
 
 
 @pytest.mark.parametrize("point", some([(p,) for p in (*SOURCE, "after_commit")], ("before_commit",), others=pytest.mark.thorough))
+@pytest.mark.thorough
 def test_death_of_the_keeper_that_sends(lab: LabUnderTest, job: Job, faults: Faults, point: str) -> None:
     """Its guest ends with it; home says so, and no copy comes to life at the destination."""
     arrange(job, "later")
@@ -276,6 +278,7 @@ def test_a_socket_keeps_its_name_when_the_copy_is_given_up(lab: LabUnderTest, fa
 
 
 @pytest.mark.parametrize("source", ["n2", pytest.param("home", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_input_after_a_move_that_failed(lab: LabUnderTest, faults: Faults, source: str) -> None:
     """All that is written into the guest's standard input reaches it, through a proxy or by the real descriptor."""
     node = HOME if source == "home" else source
@@ -333,6 +336,7 @@ def test_locks_after_the_copy_was_given_up(lab: LabUnderTest, faults: Faults, le
         assert lab.run(HOME, ["python3", "-c", TRY]).stdout == ""
 
 
+@pytest.mark.thorough
 def test_home_writes_to_a_file_while_the_guest_stands_still(lab: LabUnderTest, faults: Faults) -> None:
     with servant(lab, 1000) as s, ThreadPoolExecutor(1) as background:
         s.do("both = open('/tmp/written-by-both', 'w+')")

@@ -22,6 +22,7 @@ def stands(lab: LabUnderTest, why: str) -> list[int]:
 
 
 @pytest.mark.parametrize("interrupted", [False, pytest.param(True, marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_the_last_output_waits_for_a_slow_reader(lab: LabUnderTest, interrupted: bool) -> None:
     lab.admit_as_real(True)
     go = f"/var/tmp/read-{interrupted}"

@@ -119,6 +119,7 @@ def test_a_dump_that_outlasts_its_move(lab: LabUnderTest, job: Job, faults: Faul
 
 
 @pytest.mark.parametrize("point", ["before_thaw", pytest.param("at_barrier", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_when_the_copy_is_complete(lab: LabUnderTest, job: Job, faults: Faults, point: str) -> None:
     """It had only to let go of it."""
     faults.set("n2", point, "hang")

@@ -167,6 +167,7 @@ def test_its_foster_parent_dies_as_it_is_let_run(lab: LabUnderTest, faults: Faul
     nothing_left(lab)
 
 
+@pytest.mark.thorough
 def test_its_agent_dies_as_it_first_arrives(lab: LabUnderTest, job: Job, faults: Faults) -> None:
     """Home knows of no guest yet, only of a frozen original."""
     faults.set("n2", "after_go", "hang")

@@ -58,6 +58,7 @@ def test_its_destination_is_restarted_after_the_order(lab: LabUnderTest, job: Jo
 
 
 @pytest.mark.parametrize("order", some([("n3",), ("--checkpoint",)], ("n3",), others=pytest.mark.thorough))
+@pytest.mark.thorough
 def test_it_ends_while_its_host_waits_for_an_answer(lab: LabUnderTest, faults: Faults, order: str) -> None:
     """Home cannot give that any more, and hears the exit status all the same."""
     shell = lab.pty(HOME, ["bash", "--norc", "-i"])

@@ -159,6 +159,7 @@ def test_the_keeper_holds_what_the_pager_and_all_guardians_held(lab: Any, faults
 @pytest.mark.parametrize(
     ("node", "action"), some(itertools.product(("n1", "n2"), ("die", "fail")), ("n1", "die"), others=pytest.mark.thorough)
 )
+@pytest.mark.thorough
 def test_fault_in_the_middle_of_postcopy(lab: Any, faults: Faults, node: str, action: str) -> None:
     """The page source at home, or the pager on the host: another takes over."""
     block = Block(lab, f"point-{node}-{action}")

@@ -27,6 +27,7 @@ CASES = [(point, who, then) for then in ("restart", "run") for point in ("after_
 
 
 @pytest.mark.parametrize("case", first(1, CASES), ids="-".join)
+@pytest.mark.thorough
 def test_it_is_counted_once(lab, case):
     point, who, then = case
     job, faults = Script(lab, "-".join(case), SCRIPTS[who], "-N", "n2", setup=f"cat > counter.py <<'E'{COUNTER}E"), Faults(lab)

@@ -15,6 +15,7 @@ from tests.support.waiting import PATIENCE
 
 
 @pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])
+@pytest.mark.thorough
 def test_it_is_delivered_once_afterwards(lab: LabUnderTest, faults: Faults, arrives: bool) -> None:
     with servant(lab) as s, ThreadPoolExecutor(1) as pool:
         s.do("import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN, signal.SIGRTMIN + 1])")

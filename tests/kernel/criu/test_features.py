@@ -133,6 +133,7 @@ def test_a_criu_that_a_cell_has_stays_when_a_newer_one_comes(tmp_path: Path) -> 
         ("images/pidfd_pb2.py", "", "", "it does not know pidfd"),
     ],
 )
+@pytest.mark.thorough
 def test_a_criu_that_is_too_old_for_us_is_found_out(
     file: str, old: str, new: str, said: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

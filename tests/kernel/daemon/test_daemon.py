@@ -45,6 +45,7 @@ def test_whois_takes_name_id_and_address(standing: tuple[Node, Node]) -> None:
     assert e.value.code == "bad-input" and "n1, n2" in e.value.hint
 
 
+@pytest.mark.thorough
 def test_block_reaches_the_other_and_outlives_the_daemon(nodes: tuple[Node, Node], sleeper: subprocess.Popen[bytes]) -> None:
     n1, n2 = nodes
     n2.ask("block")

@@ -69,6 +69,7 @@ def test_orders_reach_the_agent_from_home_and_from_the_host(
         guest.kill()
 
 
+@pytest.mark.thorough
 def test_guests_are_found_again(nodes: tuple[Node, Node], sleeper: subprocess.Popen[bytes], helpers: Start) -> None:
     n1, _ = nodes
     agent = helpers(n1, f"agents/{sleeper.pid}.sock", role="agent", pid=sleeper.pid, home="n1", where="n2", nmigs=3)
@@ -79,6 +80,7 @@ def test_guests_are_found_again(nodes: tuple[Node, Node], sleeper: subprocess.Po
     assert n1.ask("guests")["guests"][0]["nmigs"] == 3 and agent.poll() is None
 
 
+@pytest.mark.thorough
 def test_agents_hear_of_a_dead_host(nodes: tuple[Node, Node], sleeper: subprocess.Popen[bytes], helpers: Start) -> None:
     n1, n2 = nodes
     agent = helpers(n1, f"agents/{sleeper.pid}.sock", role="agent", pid=sleeper.pid, home="n1", where="n2")

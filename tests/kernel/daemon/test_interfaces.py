@@ -38,6 +38,7 @@ def see(*all_of_them: Machine) -> None:
 
 
 @pytest.mark.parametrize(("own", "shared"), [("e0", "e1"), pytest.param("e1", "e0", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_two_find_each_other_on_the_card_that_they_share(machines: Callable[[str], Machine], own: str, shared: str) -> None:
     """Each has its default route, and one and the same address, on a card that leads to a network of its own, as virtual machines have."""
     a, b, outside = machines("a"), machines("b"), machines("outside")

@@ -121,6 +121,7 @@ def test_systemd_waits_longer_while_it_starts_anew(monkeypatch: pytest.MonkeyPat
         assert systemd.recv(200) == b"READY=1\nWATCHDOG_USEC=30000000"
 
 
+@pytest.mark.thorough
 def test_hangup_reads_the_configuration_again(n1: Node) -> None:
     assert n1.process
     n1.config.write_text(n1.config.read_text() + "max_guests = 3\n")

@@ -155,6 +155,7 @@ def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home,
 
 
 @pytest.mark.parametrize("flags", ["O_RDONLY", "O_RDWR", pytest.param("O_RDONLY O_RDONLY O_WRONLY", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_home_opens_with_o_nonblock_while_the_guest_opens_and_closes(home: Home, host: Host, flags: str) -> None:
     """No lease may exist, however briefly, unless the writer's permission event ends it."""
     home.run('open("file", "w").close()')

@@ -34,6 +34,7 @@ CHANGES = {
     ("change", "sign"),
     some(itertools.product(CHANGES, ("lock", "flag")), *zip(CHANGES, itertools.cycle(("lock", "flag"))), others=pytest.mark.thorough),
 )
+@pytest.mark.thorough
 def test_who_gets_a_lock_or_finds_a_flag_sees_what_was_done_before(home: Home, host: Host, change: str, sign: str) -> None:
     """Many times, as the change and the sign of it come within microseconds; the guest has looked just before, and may know it by heart."""
     does, sees = CHANGES[change]

@@ -62,6 +62,7 @@ class Servant:
 
 
 @pytest.mark.parametrize("seed", first(2, range(12)))
+@pytest.mark.thorough
 def test_a_guest_sees_what_home_has_done(home: Home, host: Host, seed: int) -> None:
     chance = random.Random(seed)
     directories = ["a", "b", "a/x", "b/x", "a/x/y"]

@@ -420,6 +420,7 @@ threading.Thread(target=turn, daemon=True).start()
             assert gather(p.pid).pid == p.pid
 
 
+@pytest.mark.thorough
 def test_rings_of_io_uring_that_come_and_go() -> None:
     """Each thread of Node.js has one."""
     code = """

@@ -73,6 +73,7 @@ def program() -> Iterator[Callable[[int, str], Program]]:
 @pytest.mark.parametrize(
     ("what", "shut_in"), [("plain", ""), ("fewer", ""), ("landlock", "Landlock"), ("acct", ""), ("signalfd4", "seccomp")]
 )
+@pytest.mark.thorough
 def test_it_is_found(program: Callable[[int, str], Program], uid: int, what: str, shut_in: str) -> None:
     p = program(uid, what)
     assert [p.asked() for _ in range(3)] == [shut_in] * 3
