@@ -14,7 +14,6 @@ from mig.homefs.undo.rollback import rights
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
-S = 10**9
 _PUNCH = 0x3
 """The fallocate(2) mode FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE."""
 
@@ -272,7 +271,7 @@ def set_attributes(fd: int, found: r.Found, *, times: bool) -> None:
             os.chmod(path, mode)
     if times:
         with contextlib.suppress(PermissionError):
-            syscalls.utimensat(path.encode(), (0, syscalls.UTIME_OMIT), (found.mtime // S, found.mtime % S))
+            os.utime(path, ns=(os.stat(path).st_atime_ns, found.mtime))  # some FUSE daemons ignore a call that omits one
 
 
 def sync(path: str) -> None:

@@ -154,3 +154,13 @@ def test_a_rollback_knows_its_own_changes_by_coarse_timestamps(places: tuple[Hom
     time.sleep(0.2)
     assert [home.ask("undo", to=mark)["conflicts"] for mark in (2, 1)] == [[], []]
     assert home.run("say(open('small/file').read())") == "0"
+
+
+def test_removals_on_a_file_system_that_works_by_paths_are_undone(places: tuple[Home, Host], tmp_path: Path) -> None:
+    home, host = places
+    look = "say([(name, open(f'real/a/{name}').read(), os.stat(f'real/a/{name}').st_mtime) for name in sorted(os.listdir('real/a'))])"
+    before = home.run(f"for name in 'xyz': open(f'real/a/{{name}}', 'w').write(name); os.utime(f'real/a/{{name}}', (5, 5))\n{look}")
+    assert home.ask("mark", number=1, directory=str(tmp_path)) == {"op": "marked"}
+    host.run("os.chdir('net/a'); os.unlink('x'); os.rename('y', 'z'); open('z', 'a').write('+')")
+    assert home.ask("undo", to=1)["conflicts"] == []
+    assert home.run(look) == before

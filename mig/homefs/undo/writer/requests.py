@@ -294,7 +294,7 @@ class UndoLayer:
             def record(slots: list[int]) -> r.Remove:
                 return r.Remove(slots[0], name, old.key, self._log.keep(old.fd, old.st), is_directory)
 
-            reply = self._names(lambda: do(q), record, above, *old.tracked, removed=old if above.is_on_nfs else None)
+            reply = self._names(lambda: do(q), record, above, *old.tracked, removed=old if above.is_remote else None)
             self._log.forget_file(old.key, old.links)
             return reply
 
@@ -328,7 +328,7 @@ class UndoLayer:
                 )  # fmt: skip
 
             others = replaced.tracked if replaced else ()
-            removed = replaced if below.is_on_nfs and not exchange else None
+            removed = replaced if below.is_remote and not exchange else None
             reply = self._names(lambda: do(q), record, above, *([below] if below is not above else []), moved, *others, removed=removed)
             if replaced and not exchange:
                 self._log.forget_file(replaced.key, replaced.links)
@@ -348,7 +348,8 @@ class UndoLayer:
         self, do: Callable[[], bytes], record: Callable[[list[int]], r.Record], above: _Open, *others: _Open, removed: _Entry | None = None
     ) -> bytes:
         """Log and run ``do``, a namespace change in ``above`` that also affects ``others``.  ``record`` builds the record from all their
-        slots.  ``removed`` is a file that loses its name on NFS, and must be closed first (:mod:`mig.homefs.nfs`).
+        slots.  ``removed`` is a remote file that loses its name.  It cannot be examined afterwards, and on NFS it must be closed first
+        (:mod:`mig.homefs.nfs`).
         """
 
         def run() -> bytes:
