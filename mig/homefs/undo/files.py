@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Iterator
 
+from mig.homefs.undo import aliases
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
 from mig.kernel import handles, syscalls
@@ -157,6 +158,10 @@ def give_name(fd: int, directory: int, name: bytes) -> None:
     fs.protected_hardlinks forbids that for most files of other users.  But a user who may remove a name could also rename the file away
     and back, with the same result; so root makes the link if the user may write to the directory.
     """
+    aliases.on_one_mount(functools.partial(_give_name, name), fd, directory)
+
+
+def _give_name(name: bytes, fd: int, directory: int) -> None:
     with rights.permitted((directory, os.W_OK | os.X_OK)):
         try:
             _link(fd, directory, name)

@@ -137,6 +137,8 @@ class ConflictCheck:
         key, may_stay = (st.st_dev, st.st_ino), place in self._may_stay
         if place.key not in (None, key):
             return {place.path(): "somebody else has put another directory in its place"}
+        if os.readlink(b"/proc/self/fd/%d" % fd) == place.path() + b" (deleted)":
+            return {place.path(): "it is a mount of a directory that has been removed"}
         for name in self._tree.names(place) if place in history.made else ():
             if (place, name) not in history.names:
                 if not may_stay:

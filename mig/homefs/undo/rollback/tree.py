@@ -11,7 +11,7 @@ import os
 import stat
 from collections.abc import Iterator
 
-from mig.homefs.undo import files
+from mig.homefs.undo import aliases, files
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights
 from mig.homefs.undo.rollback.dir_paths import Directory
@@ -114,18 +114,21 @@ class Tree:
             os.mkdir(name, 0o700, dir_fd=self.fd(place))
 
     def rename(self, place: Directory, name: bytes, to: Directory, new_name: bytes, *, exchange: bool) -> None:
+        def between(source: int, target: int) -> None:
+            with rights.permitted(*needs):
+                try:
+                    syscalls.renameat2(source, name, target, new_name, _EXCHANGE if exchange else _NOREPLACE)
+                except OSError as e:
+                    if e.errno != errno.EINVAL or exchange or self.look(to, new_name) is not None:
+                        raise
+                    os.rename(name, new_name, src_dir_fd=source, dst_dir_fd=target)  # NFS takes no flags
+
         with contextlib.ExitStack() as held:
             needs = [(self.fd(either), os.W_OK | os.X_OK) for either in (place, to)]
             for either in [(place, name), (to, new_name)][: 1 + exchange] if place is not to else ():
                 held.callback(os.close, fd := self._find(*either))
                 needs += [(fd, os.W_OK)] if stat.S_ISDIR(os.stat(fd).st_mode) else []  # its ".." changes
-            with rights.permitted(*needs):
-                try:
-                    syscalls.renameat2(self.fd(place), name, self.fd(to), new_name, _EXCHANGE if exchange else _NOREPLACE)
-                except OSError as e:
-                    if e.errno != errno.EINVAL or exchange or self.look(to, new_name) is not None:
-                        raise
-                    os.rename(name, new_name, src_dir_fd=self.fd(place), dst_dir_fd=self.fd(to))  # NFS takes no flags
+            aliases.on_one_mount(between, self.fd(place), self.fd(to))
 
     def link(self, place: Directory, name: bytes, to: Directory, new_name: bytes) -> None:
         fd = self._find(place, name)

@@ -19,8 +19,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from mig.homefs import nfs
-from mig.homefs.undo import files
+from mig.homefs import bind_mounts, nfs
+from mig.homefs.undo import aliases, files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import BLOCK
 from mig.homefs.undo.records import Key, Seen
@@ -52,7 +52,7 @@ class UndoLog:
         self.directory = ""
         self.retained = retained_dirs.RetainedDirs()
         self.replica: Replica | None = None
-        self._root = root
+        self._root, self._paths = root, aliases.CanonicalPaths()
         self.writers = SharedFlags(lambda: self.files, lambda: self._active)
         self._remote: dict[int, bool | None] = {}
         """Whether each device is a remote file system; None for one that stores nothing, such as sysfs."""
@@ -230,19 +230,23 @@ class UndoLog:
                 return None
             try:
                 st, known = os.stat(fd), self.files.get(key)
+                if known is not None and known.found is not None and known.is_read_only and not bind_mounts.is_read_only(fd):
+                    known = None  # a rollback needs the writable path
                 if known is not None and (known.changing or known.found in (None, state(st))):
                     return known  # else all was refused so far, and others have changed it since
                 is_remote = self._is_remote(key, fd)
                 if st.st_nlink == 0 or is_remote is None or (is_remote and st.st_nlink == 1 and nfs.is_silly_renamed(fd)):
                     return None  # it had gone before the mark, or is of the guest's own making; or it is like a device
-                path, xattrs, slot = self._path(key, fd, known_as), files.xattrs(fd), noting.slot()
+                # statfs(2) comes second because NFS never caches it
+                is_read_only = not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True) and bind_mounts.is_read_only(fd)
+                path, xattrs, slot = self._path(st, fd, known_as, is_read_only=is_read_only), files.xattrs(fd), noting.slot()
                 found = r.Found(
                     slot, key, st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns, st.st_nlink,
                     path, xattrs, self._held(path, fd, writes=writes),
                 )  # fmt: skip
                 seen = Seen(0, st.st_ctime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
                 file = self._file(noting, key, slot, seen, st.st_size if stat.S_ISREG(st.st_mode) else 0, r.xattr_digest(xattrs))
-                file.found, file.seen[r.UNCHANGED_AT] = state(st), 1
+                file.found, file.seen[r.UNCHANGED_AT], file.is_read_only = state(st), 1, is_read_only
                 file.noted = noting.append(found)
                 self.files[key] = file
                 if stat.S_ISREG(st.st_mode):
@@ -273,11 +277,11 @@ class UndoLog:
             os.close(root)
         return held
 
-    def _path(self, key: Key, fd: int, known_as: Callable[[Key], str]) -> bytes:
+    def _path(self, st: os.stat_result, fd: int, known_as: Callable[[Key], str], *, is_read_only: bool) -> bytes:
         """Return the path by which a rollback finds the file.  If the name of ``fd`` is deleted: a link in the log, or another name."""
-        path = os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
+        key, path = (st.st_dev, st.st_ino), os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
         if not path.endswith(b" (deleted)"):
-            return path
+            return path if is_read_only else self._paths.choose(fd, st, path)
         for number, kept in self._kept.items():
             if key in kept:
                 return os.fsencode(kept_as(self.directory, number, kept[key]))

@@ -44,6 +44,8 @@ class File:
     """Mode, uid and gid after the guest's last change; zeros if unknown."""
     found: tuple[int, ...] | None = None
     """The :func:`state` of the file when it was first touched; None once a request has changed it."""
+    is_read_only: bool = False
+    """Whether the file was logged with a path on a read-only mount."""
     others: int = 0
     saved: bytearray = field(default_factory=bytearray)
     """One byte per block: 1 if its old contents are saved."""
