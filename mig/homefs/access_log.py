@@ -1,7 +1,7 @@
 """The access log: which of home's files and directories a guest uses.  Replication to a guard reads it (:mod:`mig.guard.files`).
 
 The log is an append-only file of msgpack records, so it outlives the file server.  Each record includes the file's path, because device
-and inode numbers may change when home reboots.
+and inode numbers may change when home reboots.  A directory has a record for each mount on which the guest uses it.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 import msgpack
 
 from mig.homefs import protocol as p
+from mig.homefs.bind_mounts import mount_id
 from mig.homefs.guest import Key
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
@@ -32,7 +33,7 @@ class AccessLog:
 
     def __init__(self) -> None:
         self.on = False
-        self._known: dict[Key, bytes] = {}
+        self._known: dict[tuple[Key, int], bytes] = {}
         self._fd, self._file = -1, ""
         self._lock = threading.Lock()
 
@@ -64,7 +65,7 @@ class AccessLog:
         """Record that the guest uses the file or directory that ``fd`` refers to."""
         st = os.stat(fd)
         key = st.st_dev, st.st_ino
-        if key in self._known:
+        if (place := (key, mount_id(fd) if stat.S_ISDIR(st.st_mode) else 0)) in self._known:
             return
         with syscalls.as_root():
             path = os.readlink(f"/proc/self/fd/{fd}")
@@ -77,7 +78,7 @@ class AccessLog:
                 except OSError:
                     os.ftruncate(self._fd, size)  # a partial record would hide all later ones
                     raise
-            self._known[key] = record
+            self._known[place] = record
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -128,8 +129,10 @@ class AccessLogLayer:
 
     def note_existing(self) -> None:
         """Record the directories and open files that the guest accessed before logging started."""
-        for node in list(self._nodes.by_id.values()):
-            if node.handles or not node.regular:
+        nodes = list(self._nodes.by_id.values())
+        searched = {node.parent for node in nodes}
+        for node in nodes:
+            if node.handles or node.id in searched or not (node.regular or self._nodes.has_aliases(node.key)):
                 try:
                     self.note(node.id)
                 except OSError as e:
@@ -160,6 +163,24 @@ def _who(pid: int) -> str:
 def used(file: str) -> set[Key]:
     """Return the keys of all files in the access log ``file``."""
     return {key for key, _ in _read(file)}
+
+
+def used_mounts(file: str, paths: Iterable[str]) -> dict[Key, dict[int, bytes]]:
+    """Return the paths, by mount ID, of each directory that is in the access log ``file`` ("" for none) or on the way to ``paths``.
+
+    A logged directory that has lost its path is omitted.
+    """
+    ways = {os.fsencode(way) for path in map(Path, map(os.path.realpath, paths)) for way in (path, *path.parents)}
+    found = dict[Key, dict[int, bytes]]()
+    with syscalls.as_root():
+        logged = set(_read(file) if file else ())
+    for path in ways | {path for _, path in logged}:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as held:  # it is gone, or no directory
+            held.callback(os.close, fd := syscalls.open_directly(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
+            key = (st := os.stat(fd)).st_dev, st.st_ino
+            if path in ways or (key, path) in logged:
+                found.setdefault(key, {})[mount_id(fd)] = path
+    return found
 
 
 def _record(key: Key, path: bytes) -> bytes:

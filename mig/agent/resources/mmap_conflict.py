@@ -47,6 +47,9 @@ _POLL_S = 0.005
 
 def describe_missing(path: str) -> str:
     """Return the message for a guest that waits on its guard for a file without a replica."""
+    path, _, alias = path.partition("\0")  # see mig.guard.files.partial.Lacks
+    if alias:
+        return f"it needs {path}, but its guard has that bind-mounted directory only as {alias}; run `mosctl recover --force` at its home"
     return f"it needs {path}, which had not come from its home; it resumes when the same file is there, with the same mtime (cp -p)"
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Iterator
 
-from mig.checkpoints.files.marks import LISTED
+from mig.checkpoints.files.marks import BLANK, LISTED
 from mig.guard.files.store import Replica
 from mig.guard.files.table import Key
 from mig.kernel import libc
@@ -29,6 +30,19 @@ class Origins:
         self.paths = dict(zip(self._laid.inodes, table.paths(), strict=True))
         """A path at home for each inode of the tree."""
         self._inodes = {(e.key, e.mode, e.size, e.mtime): inode for e, inode in zip(table.entries, self._laid.inodes, strict=True)}
+        self._directories = {inode: e.key for e, inode in zip(table.entries, self._laid.inodes, strict=True) if stat.S_ISDIR(e.mode)}
+
+    def filled_alias(self, inode: int) -> bytes | None:
+        """Return another path at home of the blank directory ``inode``, under which the job may have changed its entries; or None."""
+        key = self._directories.get(inode, (0, 0))  # as in the records of an older version
+        others = (other for other, its in self._directories.items() if its == key != (0, 0) and other != inode)
+        return next((self.paths[other] or b"/" for other in others if not self._is_blank(other)), None)
+
+    def _is_blank(self, inode: int) -> bool:
+        path = os.fsencode(self._tree) + self.paths[inode]
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # the job has renamed it
+            return os.lstat(path).st_ino == inode and BLANK in os.listxattr(path, follow_symlinks=False)
+        return False
 
     @property
     def is_stale(self) -> bool:

@@ -33,7 +33,7 @@ from mig.kernel import libc, syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
 """A function that reports a missing path.  Its callback runs in any thread: with True when the file has arrived, False if the guest
-exits.
+exits.  A NUL and another path follow if the tree has the missing directory under that one.
 """
 
 
@@ -79,7 +79,7 @@ class BlankFiller:
                 node = self._nodes.get(q.node)
                 if (made := _mark(node)) is not None and not self._fill(node, made):
                     path = self._path(node)
-                    return self._wait(looks, q, b"%s/%s" % (path.rstrip(b"/"), p.name_at(q.body)) if named else path)
+                    return self._wait(looks, q, b"%s/%s" % (path.rstrip(b"/"), p.name_at(q.body)) if named else path, self._alias(node))
                 self._whole.add(q.node)
             return do(q)
 
@@ -101,7 +101,7 @@ class BlankFiller:
                 return do(q)
             number = stat.S_ISDIR(st.st_mode) and self._nodes.number((st.st_dev, st.st_ino))  # the host has looked it up
             if number and (made := _mark(node := self._nodes.get(number))) is not None and not self._fill(node, made):
-                return self._wait(removes, q, self._path(node))
+                return self._wait(removes, q, self._path(node), self._alias(node))
             return do(q)
 
         return removes
@@ -160,6 +160,11 @@ class BlankFiller:
                 path = os.readlink(b"/proc/self/fd/%d" % node.fd).removeprefix(self._root)
         return path or b"/"
 
+    def _alias(self, node: Node) -> bytes | None:
+        """Return the path under which the tree already has a blank directory, of which a second copy would miss the job's changes."""
+        with syscalls.as_root():
+            return None if node.regular else self._origins().filled_alias(node.key[1])
+
     def _origins(self) -> Origins:
         if self._snapshot is None or self._snapshot.is_stale:
             self._snapshot = Origins(os.fsdecode(self._root))
@@ -170,7 +175,7 @@ class BlankFiller:
         with self._filling, syscalls.as_root():
             if _mark(node) is None:
                 return True
-            if not (copy := self._source(node, made)):
+            if self._alias(node) or not (copy := self._source(node, made)):
                 return False
             with self._log.own_change(node.key, node.fd):
                 path, st = f"/proc/self/fd/{node.fd}", os.stat(node.fd)
@@ -224,8 +229,11 @@ class BlankFiller:
 
     # -- waiting ---------------------------------------------------------------------------------------------------------------------
 
-    def _wait(self, do: Do, q: Request, path: bytes) -> Deferred:
-        """Report ``path`` as missing, and return a deferred reply that repeats the request once it has arrived."""
+    def _wait(self, do: Do, q: Request, path: bytes, alias: bytes | None = None) -> Deferred:
+        """Report ``path`` as missing, and return a deferred reply that repeats the request once it has arrived.
+
+        A directory with an ``alias`` (:meth:`_alias`) never arrives.
+        """
         again = Request(q.node, q.unique, q.uid, q.pid, body=memoryview(bytes(q.body)), buffer=memoryview(b""))
         who = syscalls.setfsuid(-1), syscalls.setfsgid(-1)
         there = True
@@ -236,6 +244,9 @@ class BlankFiller:
                 there = yes
                 threading.Thread(target=answer, name="filled", daemon=True).start()
 
+            if alias:
+                self._lacks(os.fsdecode(path + b"\0" + alias), comes)
+                return
             with syscalls.as_root(), open(self._beside(LACKING), "ab") as f:
                 f.write(path + b"\0")
             self._lacks(os.fsdecode(path), comes)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from mig.guard.files.table import Key
 from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
-from mig.kernel import openers, syscalls
+from mig.kernel import mount_api, openers, syscalls
 from mig.os_errors import shortage
 
 PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")
@@ -60,6 +60,8 @@ class ScanResult:
     """For each file, the directories and names under which it was found."""
     parts: list[Key] = field(default_factory=list)
     """Files that the job may want soon."""
+    aliases: set[tuple[Key, bytes]] = field(default_factory=set)
+    """The directories and names that lead to a used directory on a mount on which the job has not used it."""
 
 
 class TooMany(Exception):
@@ -76,6 +78,8 @@ class Scanner:
         self.seen = ScanResult((fact.st.st_dev, fact.st.st_ino))
         self.seen.facts[self.seen.root] = fact
         self.used, self._near, self.user = used, near, user
+        self.mounts: dict[Key, dict[int, bytes]] = {}
+        """The mounts on which the job uses each directory, where known (:func:`mig.homefs.access_log.used_mounts`)."""
         self._below: deque[tuple[Key, bool]] = deque()
         """Unused subdirectories of used ones, each with whether its parent holds modules."""
 
@@ -109,7 +113,7 @@ class Scanner:
 
     def _directories(self, above: Key, names: dict[bytes, Key], *, is_part: bool) -> list[Key]:
         out, seen = [], self.seen
-        for key in names.values():
+        for key in (key for name, key in names.items() if (above, name) not in seen.aliases):
             st = seen.facts[key].st
             if stat.S_ISDIR(st.st_mode):
                 out.append(key)
@@ -138,7 +142,8 @@ class Scanner:
             return None
         seen.names[key] = names
         for name, its in names.items():
-            seen.named.setdefault(its, []).append((key, name))
+            if (key, name) not in seen.aliases:
+                seen.named.setdefault(its, []).append((key, name))
         if len(seen.facts) > MOST_NAMES:
             raise TooMany
         return names
@@ -147,11 +152,11 @@ class Scanner:
         fd = syscalls.open_directly(path, flags | os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             st = os.fstat(fd)
-            return self._names(fd, path) if (st.st_dev, st.st_ino) == key else None
+            return self._names(key, fd, path) if (st.st_dev, st.st_ino) == key else None
         finally:
             os.close(fd)
 
-    def _names(self, fd: int, above: bytes) -> dict[bytes, Key]:
+    def _names(self, directory: Key, fd: int, above: bytes) -> dict[bytes, Key]:
         kind, out = openers.filesystem(fd), dict[bytes, Key]()
         if kind == _PROC:
             return out  # each node has its own
@@ -171,9 +176,20 @@ class Scanner:
             key = fact.st.st_dev, fact.st.st_ino
             if kind in _MADE_UP and key in self.used and stat.S_ISREG(fact.st.st_mode):
                 fact.text = _text(name, fd)
-            self.seen.facts[key] = fact
+            if self._is_alias(key, fd, name):
+                self.seen.aliases.add((directory, name))
+                self.seen.facts.setdefault(key, fact)
+            else:
+                self.seen.facts[key] = fact
             out[name] = key
         return out
+
+    def _is_alias(self, key: Key, directory: int, name: bytes) -> bool:
+        if key in self.mounts:
+            with contextlib.suppress(OSError):  # renamed just now
+                mount, inode = mount_api.place(f"/proc/self/fd/{directory}/{os.fsdecode(name)}")
+                return inode == key[1] and mount not in self.mounts[key]
+        return False
 
 
 def stat_file(name: bytes, directory: int | None = None, path: bytes = b"") -> Fact:

@@ -77,17 +77,23 @@ def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = ()
     past = Snapshot(f"{kept}/undo", mark)
     try:
         with access_log.copying(f"{kept}/used"):
-            return _send(conn, kept, past, mark, extra, near, root)
+            return _send(conn, kept, past, mark, list(extra), near, root)
     finally:
         past.close()
 
 
-def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: Iterable[str], near: Iterable[str], root: str) -> Sent:
+def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: list[str], near: Iterable[str], root: str) -> Sent:
     have = replicas.Have.from_map(wire.recv(conn))
     old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
     # the host may have written anything into the images from which these paths are
     used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
     look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(CheckpointDir(Path(kept))))
+    look.mounts = as_user(kept, lambda: access_log.used_mounts(f"{kept}/used", extra))
+    if twice := min((sorted(paths.values()) for paths in look.mounts.values() if len(paths) > 1), default=None):
+        raise MigError(
+            f"the job uses one directory as {' and '.join(map(os.fsdecode, twice))}, and a guard's replica has no bind mounts",
+            hint="let the job use only one of these paths",
+        )
     table = _tree(past, mark, look, kept, old.contents.keys())
     if have.takes_first_keys:
         table.first_keys = progress.first_keys(f"{kept}/undo")
@@ -138,11 +144,12 @@ def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
 
     Home's files must be rolled back to the checkpoint of the takeover.  Arguments and errors are as for :func:`send`.
     """
-    wanted = replicas.Wanted.from_map(wire.recv(conn)).paths
+    wanted = [root.rstrip("/") + path for path in replicas.Wanted.from_map(wire.recv(conn)).paths]
     have = replicas.Have.from_map(wire.recv(conn))
     wire.recv_exact(conn, _within(have.size))
-    used = as_user(kept, lambda: access_log.used_by_name((root.rstrip("/") + path for path in wanted), may=os.R_OK))
+    used = as_user(kept, lambda: access_log.used_by_name(wanted, may=os.R_OK))
     look = Scanner(root, used, user=user_of(CheckpointDir(Path(kept))))
+    look.mounts = as_user(kept, lambda: access_log.used_mounts("", wanted))
     return _Sending(conn, LiveView(), _tree(LiveView(), 0, look, kept), look).run(Table())
 
 

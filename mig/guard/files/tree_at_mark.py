@@ -40,8 +40,9 @@ def table_at_mark(mark: int, began: int, seen: ScanResult, log: Log, used: Set[K
             found = log.found.get(key)
             fact = gone.get(key) if key in log.made or key in gone else seen.facts.get(key)
             mode = found.mode if found else fact.st.st_mode if fact else 0
-            is_listed = stat.S_ISDIR(mode) and key not in done and (key in seen.names or key in log.removed)
-            if stat.S_ISDIR(mode) and key in used and not is_listed and key not in done:
+            may_list = stat.S_ISDIR(mode) and key not in done and (directory, name) not in seen.aliases
+            is_listed = may_list and (key in seen.names or key in log.removed)
+            if may_list and key in used and not is_listed:
                 lacking.add(key)  # the directory or an ancestor was renamed during the scan
                 continue
             entry = _entry(above, name, key, fact, found, used, known=is_listed)
