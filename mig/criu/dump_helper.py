@@ -8,11 +8,12 @@ import os
 import socket
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import paths, process_names, wire
-from mig.criu import hide_memory, images, imports, layout, options, orphans, warmup
+from mig.criu import hide_memory, images, imports, layout, mapped_names, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_sandbox import HiddenSandbox
 from mig.criu.dump_ttys import Terminals
@@ -61,13 +62,15 @@ class _Hider:
         """Start addresses, by PID, of executable mappings that are shown to CRIU as non-executable."""
         self._lines: dict[str, procfs.Mapping] = {}
         self._files: dict[str, tuple[str, int]] = {}
+        self._latest: dict[int, list[procfs.Mapping]] = {}
         self.same_mapped = True
         """Whether every mapped path has referred to the same file each time it was seen."""
 
     def _maps(self, pid: int) -> tuple[str, list[procfs.Mapping]]:
         """Return a process's maps as text and parsed, caching the parsed lines. Raises ``FileNotFoundError``."""
         text = os.fsdecode(procfs.read(f"/proc/{pid}/maps"))
-        return text, [self._lines.get(line) or self._new(line) for line in text.split("\n") if line]
+        self._latest[pid] = [self._lines.get(line) or self._new(line) for line in text.split("\n") if line]
+        return text, self._latest[pid]
 
     def _new(self, line: str) -> procfs.Mapping:
         m = self._lines[line] = procfs.parse_mapping(line)
@@ -92,6 +95,16 @@ class _Hider:
         shared = {m.path for m in self._lines.values() if m.perms[3] == "s"}
         return {name: name not in shared for name in self._files}
 
+    def ambiguous(self, tree: list[int]) -> dict[int, list[procfs.Mapping]]:
+        """Return, by PID, the mappings of the files that are mapped shared or under several paths.
+
+        Shared mappings in /usr do not count: nearly every process has glibc's gconv cache, and checking it would prolong each pause.
+        """
+        names = Counter(self._files.values())
+        wanted = {path for path, file in self._files.items() if names[file] > 1}
+        wanted |= {m.path for m in self._lines.values() if m.perms[3] == "s" and m.path in self._files and not m.path.startswith("/usr/")}
+        return {p: [m for m in self._latest.get(p, ()) if m.path in wanted] for p in tree} if wanted else {}
+
     def hide(self, pids: list[int]) -> list[tuple[int, list[tuple[int, int]]]]:
         """Write the fake /proc files for these frozen processes, and return each one's hidden ranges."""
         self.pids = list(pids)
@@ -106,6 +119,7 @@ class _Hider:
     def disguise(self, tree: list[int]) -> None:
         """Write a fake smaps for the remaining processes that have a mapping which CRIU cannot handle. Their memory is not hidden."""
         for p in set(tree) - set(self.pids):
+            self._latest.pop(p, None)
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 _, maps = self._maps(p)
                 self.code[p] = hide_memory.first_code(maps)
@@ -167,6 +181,8 @@ def _dump(
         terminals.put_back()
     dumped = time.perf_counter()
     images.for_every_criu(f"/proc/self/fd/{img_fd}")
+    if not sandbox.has_view:
+        mapped_names.correct(Path(f"/proc/self/fd/{img_fd}"), hider.ambiguous(tree))
     for p, code in hider.code.items():
         if code:
             images.let_execute(Path(f"/proc/self/fd/{img_fd}/mm-{p}.img"), code)

@@ -100,7 +100,8 @@ def unlike_a_cell(mounts: Sequence[Mount]) -> str:
 def conflicting_alias(mounts: Sequence[Mount], is_placeholder: Callable[[str], bool] = lambda _: False) -> tuple[str, str] | None:
     """Return two paths that lead to the same file, but differ in being writable or in the mounts below them; or None.
 
-    A host has one inode for both, and so could not tell them apart. That does not matter if ``is_placeholder`` holds for both paths.
+    A host has one inode for a file under both, so a descriptor from the read-only path could change its attributes
+    (:mod:`mig.homefs.bind_mounts`). That does not matter if ``is_placeholder`` holds for both paths.
     """
 
     def contents(path: str) -> set[tuple[str, str, str, bool]]:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
@@ -83,6 +84,7 @@ class WatchLayer:
         self._lock = threading.Lock()
         self._watcher: fanotify.ChangeWatcher | None = None
         self._watched: dict[bytes, int] = {}  # node IDs by file handle
+        self._keys: dict[int, Key] = {}  # of the watched nodes
         self._paths: dict[int, bytes] = {}
         self._missed: dict[tuple[int, int, bytes, bool], int] = {}  # event masks by directory, file, name and exactness
         self._masks: dict[tuple[bytes, int], int] = {}  # the events that are monitored, for good, by file handle and node ID
@@ -138,7 +140,16 @@ class WatchLayer:
         finally:
             change.done = time.time_ns()
 
-    def _changes_since(self, path: str, since_ns: int) -> int:
+    def _may_have_used_alias(self, directory: int, name: bytes) -> bool:
+        """Return whether the guest may have reached ``name`` in a watched directory through another mount, which its host cannot report."""
+        others = [node.id for node in self._nodes.aliases(self._keys[directory]) if node.id != directory]
+        return any(self._last_change(other) or self._nodes.dentry(other, name) for other in others)
+
+    def _last_change(self, node: int) -> float:
+        """Return when the guest's last change of a node was complete, in ns since 1970; 0 if none is remembered."""
+        return math.inf if node in list(self._running.values()) else self._recent.get(node, self._older.get(node, 0))
+
+    def _changes_since(self, watched: int, path: str, since_ns: int) -> int:
         """Return the events that other programs may have caused between the guest's inotify_add_watch(2) and its registration."""
         st, entries = os.stat(path), []
         if is_directory := stat.S_ISDIR(st.st_mode):
@@ -165,6 +176,10 @@ class WatchLayer:
         events = inotify.NAMES if any(s.st_mtime_ns >= since_ns for s in changes) else 0
         if len(named) < _MAX_RECENT and any(foreign(*entry) for entry in entries):
             events |= _WRITES | (inotify.IN_CREATE | inotify.IN_MOVED_TO if st.st_mtime_ns >= since_ns else 0)
+        if st.st_ctime_ns >= since_ns and self._may_have_used_alias(watched, b""):
+            events |= inotify.NAMES | inotify.IN_ATTRIB
+        if any(self._may_have_used_alias(watched, name) for name, _ in entries):
+            events |= _WRITES
         return events
 
     # -- the keeper's requests -----------------------------------------------------------------------------------------------------
@@ -212,9 +227,10 @@ class WatchLayer:
             self._watcher.add(path, mask, is_directory=is_directory)
             handle = handles.of(fd, to_compare=True)
             self._watched[handle], self._paths[node] = node, os.fsencode(os.readlink(path))
+            self._keys[node] = self._nodes.get(node).key
             before = self._masks.get((handle, node), 0)
             self._masks[handle, node] = before | mask
-            if (new := mask & ~before) and (missed := self._changes_since(path, since_ns) & new):
+            if (new := mask & ~before) and (missed := self._changes_since(node, path, since_ns) & new):
                 self._note(0, node, b"", missed, is_exact=False)
         finally:
             os.close(fd)
@@ -223,10 +239,18 @@ class WatchLayer:
         key = directory, file, name, is_exact
         self._missed[key] = self._missed.get(key, 0) | mask & inotify.IN_ALL_EVENTS
 
+    def _note_for_aliases(self, directory: int, name: bytes, mask: int, *, is_own: bool) -> None:
+        """Record an event for the watches that miss it because bind mounts give ``directory`` several nodes."""
+        for alias in self._nodes.aliases(self._keys[directory]):
+            if alias.id in self._keys and (self._may_have_used_alias(alias.id, name) if is_own else alias.id != directory):
+                self._note(0, alias.id, b"", mask, is_exact=False)
+
     def _read_events(self) -> None:
         unwatched: dict[bytes, int] = {}
         for change in self._watcher.read() if self._watcher is not None else ():
             directory, file = self._watched.get(change.directory, 0), self._watched.get(change.file, 0)
+            if directory or file:
+                self._note_for_aliases(directory or file, change.name, change.mask, is_own=change.is_own)
             if change.mask & fanotify.FAN_Q_OVERFLOW:
                 for node in self._paths:
                     self._note(0, node, b"", inotify.IN_ALL_EVENTS, is_exact=False)
