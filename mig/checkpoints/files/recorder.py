@@ -12,16 +12,17 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, own_files, removed
+from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, mount_points, own_files, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.scratch import packed_xattrs
 from mig.checkpoints.files.tracker import Tracker
 from mig.homefs.access_log import Table
 from mig.homefs.mount import Layer, Mount
+from mig.homefs.nodes import NodeTable
 from mig.homefs.server import HomeServer
 from mig.homefs.undo.rollback import progress
-from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted
+from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted, reading
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import handles, openers
 from mig.messages.file_server import TrackFiles
@@ -153,7 +154,8 @@ class Recorder:
             self._tracker.hasher.wait(_HASHING_S)
         offsets = list(self._directory_offsets(copies)) if self._is_frozen else []
         self._is_frozen = False
-        return sorted([*entries.values(), *uncovered, *offsets], key=lambda e: e.path)
+        points = [e for mount in self._server.mounts() for e in mount_points.record(mount.nodes) if not self._tracker.root]
+        return sorted([*entries.values(), *uncovered, *offsets, *points], key=lambda e: e.path)
 
     def _directory_offsets(self, copies: Copies) -> Iterator[Entry]:
         """Yield an entry for each directory that the guest has open."""
@@ -171,11 +173,12 @@ class Recorder:
         """Return the regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""
         out: dict[bytes, tuple[Entry, int]] = {}
         found = []
-        for f in [f for mount in self._server.mounts() for f in list(mount.operations.handles.files.values()) if not f.generated]:
+        for nodes, f in [(m.nodes, f) for m in self._server.mounts() for f in list(m.operations.handles.files.values()) if not f.generated]:
             with contextlib.suppress(OSError):  # closed just now
                 path, named = self._tracker.path(f.fd)
                 if ((now := Entry.settled(path, f.fd)).dev, now.ino) == f.key and stat.S_ISREG(now.mode):
                     found.append((named, path, now, f))
+                    found += [(True, its, dataclasses.replace(now, path=its), f) for its in self._paths(nodes, f.node, now) - {path}]
         for named, path, now, f in sorted(found, key=lambda x: not x[0]):  # a file without a name counts only if no other has that name
             if named:
                 self._tracker.add(path)
@@ -185,6 +188,17 @@ class Recorder:
                 e, _ = out.setdefault(path, (now, f.fd))
                 e.use |= use if (e.dev, e.ino) == f.key else 0
         return out
+
+    def _paths(self, nodes: NodeTable, number: int, e: Entry) -> set[bytes]:
+        """Return the paths that the guest has used for a file with several.  An open does not tell which of them the images will have."""
+        paths = set[bytes]()
+        if (node := nodes.by_id.get(number)) is not None and (node.names or e.links > 1):
+            for parent, name in node.names | {(node.parent, node.name)}:
+                path = os.path.join(os.fsencode(nodes.known_path(parent)), name)
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), acting_as(self._user):
+                    st = reading(partial(os.lstat, self._tracker.root + path))
+                    paths |= {path} if (st.st_dev, st.st_ino) == node.key else set()
+        return paths
 
     def _scratch(self) -> tuple[dict[bytes, Entry], list[Entry]]:
         """Return the job's files that a boot would remove and, if there are too many, unrestorable entries that stand for the rest."""

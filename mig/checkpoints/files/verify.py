@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mig.checkpoints.disk import CheckpointDir, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses, dir_offsets
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, dir_offsets, mount_points
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, OFFSETS, READ, WRITTEN, Entry
 from mig.checkpoints.files.marks import BLANK
@@ -66,6 +66,7 @@ class Inputs:
             path: needs for path, needs in opened(img)
             if needs != CHANGES and (path.startswith("/dev/shm/") or not f"{path}/".startswith(_OF_THE_CELL))
         }  # fmt: skip
+        self._mount_points = {} if root or view != "/" else mount_points.needed(entries, self._open)
         files = images.list_files(img)
         self._offsets = sorted({(os.path.normpath(f.name), f.pos) for f in files if f.pos})
         self._listings = [e for e in entries if e.use == OFFSETS]
@@ -97,6 +98,10 @@ class Inputs:
                     verdict.changed.append(f"{e.name} {_UNCERTAIN}")
                 elif e.is_sampled(fd):
                     verdict.sampled.append(e.name)
+        for path, inode in self._mount_points.items():
+            with self._found(path) as fd:
+                if fd < 0 or os.stat(fd).st_ino != inode:
+                    verdict.changed.append(f"{path} is not the directory that was mounted there at the checkpoint")
         for path, offset in self._offsets:
             self._check_listing(path, offset, verdict)
         for library, version in self._since.loaded.items():
