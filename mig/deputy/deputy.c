@@ -16,7 +16,7 @@
  *                       S run the spawner that comes with the next packet, on the link that comes with the one after
  *                       N take the name and arguments in the next packet      G join process group a (see join_group)
  *                       F fork a successor, answer with F (a = its pid, or -errno), and end as wait status a says
- *                       P cancel the signal at our parent's death
+ *                       P cancel the signal at our parent's death      T take the name in data, unless we are a successor
  * The layout is mirrored in link.py. */
 
 #include "syscalls.h"
@@ -160,7 +160,7 @@ __attribute__((used)) void deputy(L *sp)
 	L zero[4] = { 0, 0, 0, 0 };
 	static struct packet order;
 	static struct siginfo si;
-	U drop, is_child = 0, unacknowledged = 0; /* SIGCONTs that the agent may not know of yet */
+	U drop, is_child = 0, is_successor = 0, unacknowledged = 0; /* SIGCONTs that the agent may not know of yet */
 
 	for (; *env; env++)
 		if ((*env)[0] == 'D' && (*env)[5] == 'Y' && (*env)[6] == '=')
@@ -217,12 +217,15 @@ __attribute__((used)) void deputy(L *sp)
 				run_spawner();
 			else if (order.op == 'N')
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
+			else if (order.op == 'T' && !is_successor)
+				sc(PRCTL, PR_SET_NAME, (L)order.data, 0, 0);
 			else if (order.op == 'P')
 				sc(PRCTL, PR_SET_PDEATHSIG, 0, 0, 0);
 			else if (order.op == 'G')
 				join_group(order.a);
 			else if (order.op == 'F') {
 				is_child = 0; /* like any guest's deputy, a successor outlives a killed agent until omdiscd reports the loss */
+				is_successor = 1;
 				hand_over(order.a, (char **)(sp + 1), *(char **)(sp + 2 + *sp));
 			} else if (order.op == 'X')
 				finish(order.a);

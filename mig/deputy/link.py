@@ -132,6 +132,11 @@ def name_packet(comm: bytes, args: bytes) -> bytes:
     return b"DEPUTY=0,0,%s\0%s\0" % (comm.partition(b"\0")[0][:15], args[:MAX_ARGS] or comm[:15])
 
 
+def comm_packet(comm: bytes) -> bytes:
+    """Build the request to take this command name and keep the arguments. A successor ignores it."""
+    return HEAD.pack(b"T", 0, 0) + comm[:15] + b"\0"
+
+
 def group_packet(pgid: int) -> bytes:
     """Build the request to join a process group, or to start a session if ``pgid`` is negative."""
     return HEAD.pack(b"G", pgid, 0)

@@ -79,6 +79,19 @@ def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_the_roots_deputy_takes_the_name_of_each_program_that_it_executes(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import ctypes; ctypes.CDLL(None).prctl(15, b'a-name-of-15-by')")
+        shown(lab, s.pid, "comm", "a-name-of-15-by")
+        s.do("signal.signal(signal.SIGUSR1, lambda *_: os.execlp('sleep', 'sleep', '600'))")
+        kill(lab, f"-USR1 {s.pid}")
+        shown(lab, s.pid, "comm", "sleep")
+        kill(lab, f"-TERM {s.pid}")
+        lab.wait_for(lambda: not lab.alive("n1", s.pid), "it has ended")
+
+
+@pytest.mark.thorough
 def test_a_deputy_follows_exec_and_stops_and_is_listed(lab: Any) -> None:
     with servant(lab) as s:
         s.move("n2")

@@ -177,7 +177,7 @@ class ProcessReporter:
             members, serial = guest.pids(), self.serial
             repeated, self._to_repeat = self._to_repeat, set()
             # most guests have no children: spare them the thread
-            if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid}:
+            if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid} and not self._is_renamed(guest):
                 found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
             else:
                 scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
@@ -200,6 +200,13 @@ class ProcessReporter:
                 for batch in (batches := _batches(changed)):
                     await tell(report(changed=batch, serial=serial if batch is batches[-1] else -1))
             return has_changed or has_young
+
+    def _is_renamed(self, guest: Guest) -> bool:
+        """Return whether the root's command name has changed since its last report."""
+        try:
+            return os.fsencode(procfs.comm(guest.pid)) != self._sent[self._facts.pid].comm
+        except (ProcessLookupError, PermissionError):  # an exiting process gives either
+            return False
 
     def _delay(self, now: dict[int, Process], urgent: set[int]) -> dict[int, Process]:
         """Return, as running, the children whose stop or exit must wait for the guest's output: another writer may take it for its turn."""
