@@ -22,6 +22,8 @@ PINNED = 1 << 60
 NAMELESS = 1 << 40
 """Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
 _PATH_MAX = 4096
+_LINKS = 16
+"""With how many of the latest nodes of a remote inode number a new name is compared."""
 _IN_USE = 8
 """How many of the nodes that a thread has got last it may still be using."""
 
@@ -101,8 +103,10 @@ class NodeIndex:
 
         Those of a file that has lost its inode number are parked for good.
         """
-        found = []
-        for node in self.aliases((st.st_dev, st.st_ino)):
+        found, nodes = [], self.aliases((st.st_dev, st.st_ino))
+        if len(nodes) > 1 and not stat.S_ISDIR(st.st_mode):  # each of its links has a node, and checking one may ask the server
+            nodes = [node for node in nodes if node.parent == parent and node.name == name] or nodes[-_LINKS:]
+        for node in nodes:
             is_elsewhere = node.parent != parent or node.name != name
             if node.fd < 0 and node.is_remote and not node.is_on_nfs and is_elsewhere:
                 with contextlib.suppress(OSError):  # its handle is valid only while it is open
@@ -113,7 +117,7 @@ class NodeIndex:
             elif node.id != ROOT_ID and (is_renumbered or node.fd < 0 or identity.is_deleted(node.fd)):
                 self._unindex(node)
                 node.parked = True
-            elif self.collision is None and identity.is_another_file(node, st):
+            elif self.collision is None and is_elsewhere and identity.is_another_file(node, st):
                 self.collision = self.known_path(node.id), self._path(parent, name)
         return found
 

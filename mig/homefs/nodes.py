@@ -169,15 +169,8 @@ class NodeTable(CachedMetadata):
             if self._changes.watch(key, fd, may_be_new=not is_pinned):
                 st = os.stat(fd)
         self._watch_links(fd, st, name)
-        is_read_only = False
         with self._lock:
-            found = self._find(fd, st, parent, name) if key in self._by_key else []
-            node = found[0] if found else None
-            if node is not None and not pinned and key not in self._synthetic.outside:
-                if stat.S_ISDIR(st.st_mode):
-                    node = bind_mounts.choose_alias(found, fd, parent, name)
-                elif node.parent != parent or node.name != name:
-                    is_read_only, node.has_links = self._add_name(node, fd, parent, name), st.st_nlink > 1
+            node, is_read_only = self._choose(fd, st, parent, name, pinned=pinned) if key in self._by_key else (None, False)
             if node is None:
                 node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:
@@ -209,14 +202,30 @@ class NodeTable(CachedMetadata):
             keep_name = known and not asked and self._is_watched(parent)
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
         if node.has_read_only_name and self._stale.has_new():
-            self._notify([])
+            self._notify([])  # this sends the invalidations of its read-only entries
         if self.collision is not None and not self._has_warned:
-            self._has_warned = True
-            what = "{} and {} are different files with the same inode number, because of their file server".format(*self.collision)
-            self._warn(f"{what}; locks, moves and checkpoints may confuse such files, so check its results, or run it at home (mosrun -h)")
+            self._warn_of_collision(*self.collision)
         self._update_open_file(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
+
+    def _choose(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, pinned: bool) -> tuple[Node | None, bool]:
+        """Return the existing node for ``fd``, if any, and whether ``name`` is read-only unlike that node.  Needs the lock."""
+        if not (found := self._find(fd, st, parent, name)):
+            return None, False
+        if (node := found[0]).key in self._synthetic.outside or pinned:
+            return node, False
+        if stat.S_ISDIR(st.st_mode):
+            return bind_mounts.choose_alias(found, fd, parent, name), False
+        if node.parent == parent and node.name == name:
+            return node, False
+        node.has_links = st.st_nlink > 1
+        return node, self._add_name(node, fd, parent, name)
+
+    def _warn_of_collision(self, first: str, second: str) -> None:
+        self._has_warned = True
+        what = f"{first} and {second} are different files with the same inode number, because of their file server"
+        self._warn(f"{what}; locks, moves and checkpoints may confuse such files, so check its results, or run it at home (mosrun -h)")
 
     def _add_name(self, node: Node, fd: int, parent: int, name: bytes) -> bool:
         """Record that a known file was opened as ``fd`` under another name.  Returns whether only that is read-only.  Needs the lock."""
