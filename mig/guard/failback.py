@@ -101,6 +101,7 @@ async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bo
         return
     kept.note(dataclasses.replace(about, guarded={}))
     kept.clear_takeover()
+    has_resumed = False
     try:
         yield
     except Exception:  # not a cancellation: the agent outlives omdiscd, and may complete the restart
@@ -111,8 +112,10 @@ async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bo
             with contextlib.suppress(*SILENT):
                 await ask(g.node(g.guard), nodes.Yield(job=g.job, back=True), nodes.Yielded)
         raise
+    else:
+        has_resumed = True
     finally:
-        if not kept.directory.exists():  # an agent has adopted the job, without a guard
+        if has_resumed or not kept.directory.exists():  # or an agent has adopted the job, without a guard
             state.note_over(g)
 
 
