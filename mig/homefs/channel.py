@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 _CLOSES = (p.FLUSH, p.RELEASE, p.RELEASEDIR)
 _MAY_WAIT = (p.RELEASE, p.FORGET)
+_REMOVES = (p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2)
 _BATCH = 16
 
 
@@ -57,6 +58,7 @@ class ReplyOrder(Protocol):
     def has_stale_entries(self) -> bool: ...
     def may_tell_of_rename(self, node: int) -> bool: ...
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None: ...
+    def after_aliases(self, answer: Callable[[], None]) -> None: ...
     def restart_lookup(self, answer: Callable[[], None], *, locked: bool, node: int = 0) -> None: ...
     def delegate_locks(self, node: int, body: bytes, unique: int) -> bool: ...
     def note_lock_request(self) -> bool: ...
@@ -181,6 +183,9 @@ class Channel:
         is_locked = op not in UNLOCKED and op not in (p.SETLK, p.SETLKW)
         if op not in (p.RENAME, p.RENAME2):  # one between directories excludes any other move of a dentry
             answer = partial(self._after_renames, uid, node, answer, locked=is_locked)
+        nodes = self._home.operations.nodes
+        if op in _REMOVES and (directory := nodes.by_id.get(node)) is not None and nodes.has_aliases(directory.key):
+            answer = partial(self._home.after_aliases, answer)
         self._home.in_order(answer, locked=is_locked)
 
     def _after_read(self, uid: int, node: int, answer: Callable[[], None]) -> None:

@@ -17,7 +17,7 @@ from mig import timeouts
 from mig.homefs import birth_times, parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import USES_LOCKS, AskCaller, MountPointLayer
-from mig.homefs.coherence import invalidate
+from mig.homefs.coherence import fresh_paths, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher, NameChange
@@ -233,6 +233,7 @@ class Mount:
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
         self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self.operations.table)))
+        self.operations.table = fresh_paths.wrap(self.nodes, self._are_entries_invalidated, self.operations.table)
         self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:
@@ -305,6 +306,21 @@ class Mount:
         """Return whether the host has yet to invalidate or move an entry that home has changed."""
         self.process_changes()
         return self.invalidator.waiting_for_entries or self.renames.are_pending
+
+    def _are_entries_invalidated(self) -> bool:
+        self.process_changes()
+        return self.operations.expires_only and not self.invalidator.waiting_for_entries
+
+    def after_aliases(self, answer: Callable[[], None]) -> None:
+        """Call ``answer`` once the entries that a request has made stale on other mounts are invalidated (:mod:`mig.homefs.bind_mounts`).
+
+        The wait is bounded, because those invalidations need locks whose holders may wait for the request's own.
+        """
+        if not self.invalidator.waiting_for_entries:
+            return answer()
+        cancel = threads.start("aliases", once := Once(answer), after_s=timeouts.NOTICED())
+        self.invalidator.after(once, locked=False)
+        self.invalidator.after(cancel, locked=False)
 
     def may_tell_of_rename(self, node: int) -> bool:
         """Return whether the data that was just read may be newer than a rename which the host has yet to follow."""

@@ -120,7 +120,7 @@ class Operations(NameOperations):
         if valid & (p.FATTR_UID | p.FATTR_GID):
             os.chown(path, uid if valid & p.FATTR_UID else -1, gid if valid & p.FATTR_GID else -1)
         if valid & p.FATTR_MODE:  # after chown, which clears set-id bits
-            self.nodes.sets_mode(r.node, mode & 0o7777)
+            self.nodes.sets_mode(r.node, mode & 0o7777, r.uid)
             os.chmod(path, mode & 0o7777)
         if valid & p.FATTR_SIZE:
             if valid & p.FATTR_FH:

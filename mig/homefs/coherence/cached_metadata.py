@@ -135,6 +135,14 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             return self._stale.new() if new else self._stale.all()
 
+    def has_stale_entries(self) -> bool:
+        """Return whether any node is recorded as reachable through a stale entry."""
+        return bool(self._stale)
+
+    def stale_entries_to(self, node_id: int) -> list[StaleSet]:
+        """Return the stale entries through which the host may reach a node."""
+        return [stale for stale in self.stale_entries() if node_id in stale.nodes] if self._stale.leads_to(node_id) else []
+
     def forget_stale(self, gone: Iterable[StaleSet]) -> None:
         """Record that the host has dropped the stale entries ``gone``."""
         with self._lock:
@@ -219,11 +227,15 @@ class CachedMetadata(NodeIndex):
             self._recheck(node)
             raise
 
-    def sets_mode(self, node_id: int, mode: int) -> None:
-        """Record that the guest is about to set a directory's permissions.  If it takes no search permission, no entry becomes stale."""
-        old, uid, gid = (node := self.get(node_id)).passable
-        if stat.S_ISDIR(old) and not old & 0o111 & ~mode:
-            node.passable = stat.S_IFDIR | mode, uid, gid
+    def sets_mode(self, node_id: int, mode: int, user: int) -> None:
+        """Record that ``user`` is about to set a directory's permissions.  If that can still search it, no entry becomes stale.
+
+        For a guest with several users, the host's kernel checks the permissions itself.
+        """
+        for node in self.aliases(self.get(node_id).key):
+            old, uid, gid = node.passable
+            if stat.S_ISDIR(old) and not old & (stat.S_IXUSR if user == uid != 0 else 0o111) & ~mode:
+                node.passable = stat.S_IFDIR | mode, uid, gid
 
     def _recheck(self, node: Node) -> None:
         """Invalidate the attributes of ``node`` if they have changed while its events were taken for the guest's own."""

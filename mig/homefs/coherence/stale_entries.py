@@ -24,6 +24,7 @@ class StaleSet:
     names: tuple[Name, ...]
     nodes: frozenset[int]  # to which they led, and what is below
     until: float  # monotonic: then no host trusts them any more
+    since: float  # monotonic: when it was recorded
 
 
 class StaleEntries:
@@ -38,7 +39,7 @@ class StaleEntries:
 
     def add(self, names: Iterable[Name], nodes: Iterable[int], until: float) -> None:
         """Record that ``names``, which led to ``nodes``, are stale and may stay cached until the monotonic time ``until``."""
-        gone = StaleSet(tuple(names), frozenset(nodes), until)
+        gone = StaleSet(tuple(names), frozenset(nodes), until, time.monotonic())
         self._gone[gone] = None
         self._new.append(gone)
         self._nodes.update(gone.nodes)
@@ -47,6 +48,9 @@ class StaleEntries:
             now = time.monotonic()
             self.remove([g for g in self._gone if g.until < now])
             self._prune_at = max(_MANY, 2 * len(self._gone))
+
+    def __bool__(self) -> bool:
+        return bool(self._nodes)
 
     def leads_to(self, node: int) -> bool:
         """Return whether the host may reach ``node`` through a stale entry."""

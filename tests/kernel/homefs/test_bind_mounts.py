@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.kernel.home_changes import put
+from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
 
 _ATTEMPT = """
@@ -91,7 +92,7 @@ _CALLS = [
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 18, 27])
 def test_changes_through_two_paths_act_like_those_through_one(guest: Guest, seed: int) -> None:
     guest.do("os.mkdir('twin'); os.mkdir('one'); os.mkdir('two')")
     guest.bind("one", "two")
@@ -102,3 +103,13 @@ def test_changes_through_two_paths_act_like_those_through_one(guest: Guest, seed
     expected = guest.ask(f"[attempt(call.replace('D', 'twin')) for call in {calls}]")
     for at, result in enumerate(guest.ask(f"[attempt(call) for call in {mixed}]")):
         assert result == expected[at], mixed[max(0, at - 8) : at + 1]
+
+
+@pytest.mark.thorough
+def test_a_removal_reaches_the_other_path_before_it_returns(tmp_path: Path) -> None:
+    """The host's kernel fails a path through a cached file by itself."""
+    with Guest.served(tmp_path, SLOW_ENTRIES.format(seconds=0.05)) as guest:
+        for name in ("one", "two"):
+            put(guest.here / name / "file", "")
+        guest.bind("one", "two")
+        assert guest.ask("read('one/file/x'), os.unlink('two/file'), read('one/file/x')") == ["ENOTDIR", None, "ENOENT"]

@@ -19,7 +19,7 @@ from tests.support.kernel.home_changes import (
     SLOW_INVALIDATIONS,
     put,
 )
-from tests.support.kernel.homefs_host import BEFORE_LINUX_6_2
+from tests.support.kernel.homefs_host import BEFORE_LINUX_6_2, SLOW_ENTRIES
 from tests.support.kernel.homefs_locks import eventually
 from tests.support.kernel.relayed_host import RelayedGuest
 from tests.support.waiting import until
@@ -379,3 +379,23 @@ def test_the_lookup_with_which_libselinux_starts_is_cached(guest: Guest) -> None
         return guest.home.requests()[p.LOOKUP] < 3
 
     until(is_cached)
+
+
+@pytest.mark.parametrize("make", ["os.mkdir({!r})", "os.symlink('target', {!r})"])
+def test_a_name_can_be_made_below_a_directory_that_home_has_changed(guest: Guest, make: str) -> None:
+    """Linux does not repeat these calls if the lookup of their new name fails with ESTALE."""
+    guest.do("os.makedirs('old/sub')")
+    (guest.here / "old").rename(guest.here / "new")
+    guest.do(make.format("new/sub/renamed"))
+    (guest.here / "new").chmod(0o700)
+    guest.do(make.format("new/sub/closed"))
+    guest.do("top = os.getcwd(); os.chdir('new/sub')")
+    (guest.here / "new").chmod(0o755)
+    guest.do(f"time.sleep(4); {make.format('relative')}; os.chdir(top)")
+    assert sorted(os.listdir(guest.here / "new" / "sub")) == ["closed", "relative", "renamed"]
+
+
+def test_a_name_can_be_made_below_a_directory_that_the_guest_has_just_closed_to_others(tmp_path: Path) -> None:
+    with Guest.served(tmp_path, SLOW_ENTRIES.format(seconds=0.2)) as guest:
+        guest.do("os.makedirs('d/sub'); os.chmod('d', 0o700); os.mkdir('d/sub/new')")
+        assert (guest.here / "d" / "sub" / "new").is_dir()

@@ -1,0 +1,35 @@
+"""End the record of a stale directory without ESTALE, once the host cannot reach it by a stale entry (:mod:`.stale_entries`).
+
+Linux repeats mkdir(2), mknod(2), link(2) and symlink(2) after ESTALE, but not if it comes from the lookup of their new name.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from mig.homefs import protocol as p
+from mig.homefs.access_log import Table
+from mig.homefs.nodes import NodeTable
+from mig.homefs.request import Deferred, Request
+
+
+def wrap(nodes: NodeTable, are_invalidated: Callable[[], bool], table: Table) -> Table:
+    """Return ``table`` with a wrapped LOOKUP.  ``are_invalidated`` tells whether the host has invalidated all stale entries."""
+    inner = table[p.LOOKUP]
+
+    def lookup(r: Request) -> bytes | int | Deferred:
+        if not nodes.has_stale_entries() or r.cache & p.IS_PREFETCH:
+            return inner(r)
+        began = time.monotonic()
+        if not are_invalidated():
+            return inner(r)
+        nodes.forget_stale([stale for stale in nodes.stale_entries_to(r.node) if stale.until < began])
+        reply = inner(r)
+        # The keeper's lookup, which is root's, follows the invalidation too closely for a path walk that was under way.
+        node = nodes.by_id.get(p.U64.unpack_from(reply)[0]) if r.uid and isinstance(reply, bytes) else None
+        if node is not None and not node.regular:
+            nodes.forget_stale([stale for stale in nodes.stale_entries_to(node.id) if stale.since < began])
+        return reply
+
+    return table | {p.LOOKUP: lookup}
