@@ -29,6 +29,7 @@ from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
 from mig.homefs.coherence.negative_entries import NegativeLeases
+from mig.homefs.coherence.own_writes import OwnWriteLayer
 from mig.homefs.coherence.prefetch import PrefetchLayer
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.coherence.reopens import ReopenLayer
@@ -161,6 +162,7 @@ class Mount:
         self._write_behind = WriteBehindLayer(
             self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
         )  # fmt: skip
+        self._own_writes = OwnWriteLayer(self.nodes, server.sharing)
         self._reopens = ReopenLayer(self.operations, server.sharing, server.changes, lambda: not server.host_cache.is_logged)
         self._prefetch = PrefetchLayer(self.operations, self._host_cache, partial(self._may_prefetch, server))
         self._readahead = FileReadaheadLayer(
@@ -232,7 +234,7 @@ class Mount:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
-        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self.operations.table)))
+        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self._own_writes.wrap(self.operations.table))))
         self.operations.table = fresh_paths.wrap(self.nodes, self._are_entries_invalidated, self.operations.table)
         self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
@@ -496,6 +498,7 @@ class Mount:
         self.proxies.close()
         self._watches.close()
         self._write_behind.close()
+        self._own_writes.close()
 
 
 def _refuse(r: Request) -> bytes:

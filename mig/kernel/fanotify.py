@@ -15,7 +15,7 @@ from mig.kernel.tracepoints import close_later
 
 FAN_Q_OVERFLOW = 0x4000
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
-_FAN_MARK_ADD, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x08000000, 0x40000000
+_FAN_MARK_ADD, _FAN_MARK_FLUSH, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x80, 0x08000000, 0x40000000
 _FAN_ACCESS = 0x1
 _AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
@@ -56,6 +56,11 @@ class ChangeWatcher:
         mask |= _FAN_ONDIR | _FAN_EVENT_ON_CHILD if is_directory else 0
         if _libc.fanotify_mark(self._fd, _FAN_MARK_ADD, mask, _AT_FDCWD, os.fsencode(path)) < 0:
             oserror("fanotify_mark", path)
+
+    def clear(self) -> None:
+        """Stop reporting the events of all files. Those that are queued stay."""
+        if _libc.fanotify_mark(self._fd, _FAN_MARK_FLUSH, 0, _AT_FDCWD, None) < 0:
+            oserror("fanotify_mark")
 
     def read(self) -> Iterator[Change]:
         """Yield the queued events without blocking."""

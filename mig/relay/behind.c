@@ -119,7 +119,7 @@ static int defer_write(struct conn *c, const struct fuse_in_header *in, const st
 		return 0;
 	queue_promise_write(c, message, w);
 	new_file_written(in->nodeid, w->offset + w->size);
-	own_writes_written(in->nodeid, w);
+	own_writes_written(in->nodeid, w, message + headers);
 	return 1;
 }
 
@@ -185,6 +185,8 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		if (in->uid && b->get.getattr_flags & FUSE_GETATTR_FH && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
 			return 1;
 		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid), epoch);
+	case FUSE_READ:
+		return in->uid && find(in->nodeid, b->handle) && own_writes_read(c->plain, in, &b->read);
 	case FUSE_READDIR: case FUSE_READDIRPLUS:
 		return in->uid && early_readdir_answer(c, in, &b->read, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
@@ -264,7 +266,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
-	own_writes_request(in, b, !is_busy(NULL));
+	if (own_writes_request(in, message + sizeof *in, !is_busy(NULL)))
+		fuse_add_flag(message, WANTS_DELEGATION);
 	reopen_request(in, message, !is_busy(NULL));
 	requests = r;
 	if (in->opcode != FUSE_READ)
@@ -393,7 +396,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 			n = early_readdir_take(unique, message, n);
 		if (out.unique & CACHEABLE && (r->opcode == FUSE_GETXATTR || r->opcode == FUSE_LISTXATTR))
 			n = xattrs_take(unique, message, n);
-		own_writes_reply(unique, message + sizeof out, n - sizeof out);
+		n = own_writes_reply(unique, message, n, is_delegated);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
 		if (r->opcode == FUSE_OPEN && is_delegated)
 			reopen_reply(out.unique, message + sizeof out, n - sizeof out);

@@ -246,11 +246,22 @@ size_t xattrs_take(uint64_t unique, unsigned char *message, size_t n); /* remove
 
 /* own_writes.c */
 struct fuse_write_in;
-void own_writes_request(const struct fuse_in_header *in, const void *body, int is_alone); /* it goes to home; is_alone: no other waits */
-void own_writes_reply(uint64_t unique, const unsigned char *body, size_t size);
-void own_writes_written(uint64_t node, const struct fuse_write_in *w); /* the relay has answered this write */
-int own_writes_answer(int device, const struct fuse_in_header *in);    /* 0: home must answer this GETATTR of a delegated handle */
+/* A request goes to home; is_alone: no other waits. Returns 1 if home is to confirm that only the guest has changed the file. */
+int own_writes_request(const struct fuse_in_header *in, unsigned char *body, int is_alone);
+size_t own_writes_reply(uint64_t unique, unsigned char *message, size_t n, int is_confirmed); /* returns the new length */
+void own_writes_written(uint64_t node, const struct fuse_write_in *w, const unsigned char *data); /* the relay has answered this write */
+int own_writes_answer(int device, const struct fuse_in_header *in); /* 0: home must answer this GETATTR of a delegated handle */
+int own_writes_read(int device, const struct fuse_in_header *in, const struct fuse_read_in *r); /* likewise a READ */
+void own_writes_suspend(void); /* the guest may learn of a change at home */
 void own_writes_forget(void);
+
+/* own_blocks.c */
+void own_blocks_begin(uint64_t size); /* forget all blocks; the file has that size */
+void own_blocks_write(uint64_t offset, const unsigned char *from, size_t size);
+void own_blocks_skip(uint64_t offset, size_t size); /* likewise, but forget the contents of those blocks */
+int own_blocks_read(int device, uint64_t unique, uint64_t offset, size_t size); /* 0: home must answer */
+void own_blocks_widen(uint64_t unique, struct fuse_read_in *r); /* it goes to home; make it fetch whole blocks if they are being written */
+size_t own_blocks_narrow(uint64_t unique, unsigned char *body, size_t size, int is_current); /* of any reply; returns the new size */
 
 /* new_files.c */
 struct fuse_setattr_in;

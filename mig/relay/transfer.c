@@ -227,7 +227,7 @@ static int downwards(struct conn *c)
 			c->broken = 1;
 	}
 	if (moved && !behind_has(c))
-		own_writes_forget();
+		own_writes_suspend();
 	if (c->offload)
 		moved |= offload_advance(c);
 	if (c->fuse && !c->plain_gone)

@@ -1,5 +1,9 @@
 """A guest that reads what it has just written keeps its pages, and still sees the truth."""
 
+import mmap
+import os
+import zlib
+
 import pytest
 
 from mig.homefs import protocol as p
@@ -26,6 +30,19 @@ for step in range(4000):
         os.ftruncate(fd, at // 2)
         model = model[: at // 2].ljust(at // 2, bytes(1))
 """
+_LINK = """
+import random
+rng, model, fd = random.Random(2), bytearray(), os.open("it", os.O_RDWR | os.O_CREAT)
+ends = [0, 70_000, 1 << 20, (2 << 20) + 70_000]  # of the sections; two of them share the relay's slots
+def link(steps, sections=4):
+    for step in range(steps):
+        at = ends[section := rng.randrange(sections)] - rng.choice((0, 0, 0, min(ends[section], 9000)))
+        page, size = at & -4096, rng.choice((4096, 4096, 4096, 40_000))
+        assert os.pread(fd, size, page) == model[page : page + size], step
+        os.pwrite(fd, data := rng.randbytes(rng.choice((1, 30, 300, 300, 3000, 300_000 if step % 97 == 5 else 9))), at)
+        model.extend(bytes(max(0, at - len(model))))
+        model[at : at + len(data)], ends[section] = data, max(ends[section], at + len(data) % 5000)
+"""
 _PATCHES = "for n in range(20): os.pwrite(fd, b'x', n); assert os.pread(fd, n + 1, 0) == b'x' * (n + 1)"
 
 
@@ -39,6 +56,36 @@ def guest(relay_build, tmp_path):
 def test_random_reads_and_writes_agree_with_a_model(guest):
     guest.do(_EXERCISE)
     assert guest.ask("model.hex()") == (guest.here / "it").read_bytes().hex()
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_a_linkers_reads_and_writes_agree_with_a_model(guest):
+    guest.do(_LINK + "link(4000)")
+    assert guest.ask("__import__('zlib').crc32(model)") == zlib.crc32((guest.here / "it").read_bytes())
+
+
+def test_a_linker_rarely_waits_for_a_read(guest):
+    def reads():
+        guest.home.requests()
+        guest.do("link(1500, sections=3)")
+        return guest.home.requests()[p.READ]
+
+    guest.do(_LINK)
+    until(lambda: reads() < 100)
+
+
+@pytest.mark.parametrize("how", ["truncate", "truncate and extend", "write", "map"])
+def test_a_change_at_home_is_seen_although_the_size_is_the_same(guest, how):
+    guest.do("fd = os.open('it', os.O_RDWR | os.O_CREAT); os.write(fd, b'x' * 9000)")
+    guest.do("def busy(text):\n for _ in range(400): os.pwrite(fd, b'x', 8999); assert os.pread(fd, 1, 0) == text")
+    guest.do("busy(b'x')")
+    if how.startswith("truncate"):
+        for size in (0, 9000) if "extend" in how else (0,):
+            os.truncate(guest.here / "it", size)
+    else:
+        with open(guest.here / "it", "r+b", buffering=0) as f, mmap.mmap(f.fileno(), 0) as mapped:
+            (mapped if how == "map" else f).write(bytes(1))
+    guest.do("os.pwrite(fd, b'x', 8999); os.statvfs('.'); busy(bytes(1))")  # the request stands for input, which bypasses the relay here
 
 
 def test_reads_between_writes_need_no_request_and_stat_is_homes(guest):
