@@ -148,6 +148,7 @@ MAX_LISTED = 8192
 WANTS_DELEGATION, IS_ANSWERED = 4, 8  # in the padding of IN_HEADER; a request that the relay has answered gets no reply
 DELEGATED = 1 << 61  # in the unique number of a reply; for that to a GETATTR, see mig.homefs.coherence.own_writes
 WANTS_ATTRIBUTES, HAS_ATTRIBUTES = 32, 1 << 59  # likewise; such a reply ends with a struct fuse_attr_out (mig/relay/attributes.c)
+EXPECTS_STAT = 32768  # with WANTS_ATTRIBUTES: of any READ; of a CREATE or MKDIR, for the attributes of the directory
 WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to READDIR (mig/relay/early_readdir.c)
 WANTS_FILES, HAS_FILES = 2048, 1 << 55  # of a LOOKUP or OPEN, whose reply then ends with further ones (mig/relay/file_readahead.c)
 WANTS_LINKED = 8192  # those may be for files with several links, and have the PID 1 then

@@ -8,6 +8,9 @@
  * Those of installed software also outlast the end of an epoch (behind.c), like the kernel's own, and so serve the mount's next guest. They
  * come with the file's first READ. Further ones keep them, because under relatime those leave the atime alone.
  *
+ * After a stat of a node, its next few READs bring them too, or for a directory the requests that make a file in it. SQLite calls fstat for
+ * each query, and programs that unpack an archive stat the directory before each file.
+ *
  * Only the reply to an UNLINK or RENAME tells which files that has changed (mig/homefs/coherence/lost_names.py). Until then, none is answered.
  */
 #include "relay.h"
@@ -17,7 +20,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
-enum { SLOTS = 4096 };
+enum { SLOTS = 4096, RECENT = 64, CREDIT = 3 };
 
 static struct slot {
 	uint64_t node, unique; /* unique: of the request whose reply may bring them; 0 once it has */
@@ -28,6 +31,10 @@ static struct slot {
 } slots[SLOTS], unnamed; /* the latter is for an UNLINK or RENAME, until its reply names the node */
 static uint64_t serials, files_dropped, directories_dropped; /* the last serial: of all slots, and of those that are no longer valid */
 static int losing; /* the outstanding requests that take a name from a file */
+static struct recent {
+	uint64_t node;
+	int credit; /* the requests that may still ask for them */
+} recent[RECENT]; /* the nodes of the last stats */
 
 static void drop(uint64_t node)
 {
@@ -68,6 +75,20 @@ void attributes_forget(const struct fuse_in_header *in, uint64_t first, uint32_t
 	}
 	drop(in->nodeid);
 	unnamed.unique = 0;
+}
+
+void attributes_note_stat(uint64_t node)
+{
+	recent[node % RECENT] = (struct recent){node, CREDIT};
+}
+
+int attributes_expect_stat(const struct fuse_in_header *in)
+{
+	struct recent *r = &recent[in->nodeid % RECENT];
+	if ((in->opcode != FUSE_READ && in->opcode != FUSE_CREATE && in->opcode != FUSE_MKDIR) || r->node != in->nodeid || !r->credit)
+		return 0;
+	r->credit--;
+	return 1;
 }
 
 int attributes_await(const struct fuse_in_header *in, uint32_t generation, uint32_t epoch, int is_alone, int is_wanted)

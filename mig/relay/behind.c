@@ -25,7 +25,7 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { RETURN_LOCKS = 4098 };
 enum { WANTS_DELEGATION = 4, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024, WANTS_FILES = 2048 }; /* see fuse_add_flag */
-enum { WANTS_LINKED = 8192 };
+enum { WANTS_LINKED = 8192, EXPECTS_STAT = 32768 };
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 
 enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10 };
@@ -182,7 +182,9 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		d = find(in->nodeid, b->handle);
 		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
 	case FUSE_GETATTR:
-		if (in->uid && b->get.getattr_flags & FUSE_GETATTR_FH && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
+		if (!(b->get.getattr_flags & FUSE_GETATTR_FH))
+			attributes_note_stat(in->nodeid);
+		else if (in->uid && find(in->nodeid, b->get.fh) && own_writes_answer(c->plain, in))
 			return 1;
 		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid), epoch);
 	case FUSE_READ:
@@ -262,8 +264,9 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	if (wants_names)
 		fuse_add_flag(message, WANTS_NAMES);
 	int commits = in->opcode == FUSE_FSYNC && was_locked[in->nodeid % NODES]; /* a database's next transaction begins with a stat or read */
-	if (attributes_await(in, r->wanted.generation, epoch, !is_busy(NULL), wants_names || commits))
-		fuse_add_flag(message, WANTS_ATTRIBUTES);
+	int expects_stat = attributes_expect_stat(in);
+	if (attributes_await(in, r->wanted.generation, epoch, !is_busy(NULL), wants_names || commits || expects_stat))
+		fuse_add_flag(message, WANTS_ATTRIBUTES | (expects_stat ? EXPECTS_STAT : 0));
 	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
 	if (own_writes_request(in, message + sizeof *in, !is_busy(NULL)))

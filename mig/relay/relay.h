@@ -121,6 +121,8 @@ size_t offload_frames(struct conn *c, unsigned char *to, size_t room); /* writes
 struct cache;
 struct fuse_in_header;
 int attributes_await(const struct fuse_in_header *in, uint32_t generation, uint32_t epoch, int is_alone, int is_wanted); /* it goes home; 1: ask for them */
+void attributes_note_stat(uint64_t node);                    /* the guest has asked for them with a stat */
+int attributes_expect_stat(const struct fuse_in_header *in); /* it goes home; 1: a stat of its node is likely to follow */
 size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n); /* removes them; returns the new length */
 /* Likewise for the reply to any request, if that is an UNLINK or RENAME. invalidations, epoch: when it was sent. */
 size_t attributes_take_lost(const struct cache *k, uint32_t opcode, uint64_t unique, uint32_t invalidations, uint32_t epoch, unsigned char *message, size_t n);

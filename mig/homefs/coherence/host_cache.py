@@ -11,7 +11,8 @@ all such replies for it, so they are ordered like its attributes: before later r
   guest may have it mapped, so a change invalidates its pages too.
 * The same holds for an open of a directory of installed software (:mod:`.readdir_cache`).
 * Attributes come with the end of a file or directory, and when a changed file is opened for writing (``mig/relay/attributes.c``).  They
-  also come when a file loses a name (:mod:`.lost_names`) or a locked one is synced, and are revoked like those that the kernel has.
+  also come when a file loses a name (:mod:`.lost_names`), when a locked one is synced, and when the relay expects a stat(2).  They are
+  revoked like those that the kernel has.
 * The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
@@ -211,9 +212,10 @@ class HostCacheLayer:
         return reply
 
     def _precedes_stat(self, r: Request, n: int) -> bool:
-        """Return whether a READ of ``n`` bytes is of installed software or has reached the end of its file, and left room in the buffer."""
+        """Return whether a stat(2) is likely to follow a READ of ``n`` bytes, and the buffer has room for the attributes."""
         node = self._o.nodes.get(r.node)
-        return n <= p.MAX_WRITE // 2 and (node.is_installed or p.READ_IN.unpack_from(r.body)[1] + n >= node.host_size)
+        is_likely = r.cache & p.EXPECTS_STAT or node.is_installed or p.READ_IN.unpack_from(r.body)[1] + n >= node.host_size
+        return bool(is_likely) and n <= p.MAX_WRITE // 2
 
     def _with_attributes(self, r: Request, reply: bytes) -> bytes:
         """Attach the attributes of the node to a ``reply`` after which the host's kernel lacks some of them, if the relay wants them."""
@@ -254,8 +256,17 @@ class HostCacheLayer:
         return False
 
     def _create(self, inner: Do, r: Request) -> bytes | int | Deferred:
-        self._dropped_by_host(r.node)
-        return inner(r)
+        self._dropped_by_host(directory := r.node)
+        reply = inner(r)
+        if not r.cache & p.EXPECTS_STAT or not isinstance(reply, bytes):
+            return reply
+        r.changes = ()  # its event must be processed first, or that would revoke the directory's attributes
+        self._changes.catch_up()
+        with contextlib.suppress(OSError):  # the request has succeeded
+            if (attributes := self._o.nodes.attributes_ahead(directory)) and not self._lags():
+                r.unique |= p.HAS_ATTRIBUTES
+                return reply + attributes
+        return reply
 
     def _rename(self, inner: Do, r: Request) -> bytes | int | Deferred:
         self._dropped_by_host(p.U64.unpack_from(r.body)[0])
