@@ -307,7 +307,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	has_locks |= is_lock, was_locked[in.nodeid % NODES] |= is_lock;
 	locks_expire();
 	if (!fuse_only_reads(in.opcode, b.open.flags))
-		file_readahead_change(&in, b.handle);
+		file_readahead_change(&in, message + sizeof in, b.handle);
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);
 	if (in.opcode == FUSE_RELEASE)

@@ -52,7 +52,7 @@ void queue_notify(int fd, int for_all); /* close fd when the writes so far, or a
 /* file_readahead.c; epoch: changes when all that was executed ahead is revoked */
 struct answer;
 void file_readahead_ask(const struct cache *k, const struct fuse_in_header *in, uint32_t epoch); /* its reply may bring answers */
-void file_readahead_change(const struct fuse_in_header *in, uint64_t first); /* a request may change something; first: of its body */
+void file_readahead_change(const struct fuse_in_header *in, const unsigned char *body, uint64_t first); /* it may change something */
 struct answer *file_readahead_take(const struct cache *k, const struct fuse_in_header *in, const unsigned char *body, uint32_t epoch);
 void file_readahead_deliver(struct conn *c, struct answer *a, uint64_t unique); /* reply with one that was taken, and free it */
 long file_readahead_due(uint32_t epoch);                    /* when one expires, as now_ms; 0: there is none */

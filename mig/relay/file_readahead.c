@@ -2,7 +2,8 @@
  *
  * Each is for one LOOKUP or read-only OPEN that home has executed ahead of the guest. If the guest makes that request, behind.c records
  * it as usual, and the reply takes the path of one that has just arrived. It is valid unless its file or directory was invalidated since
- * the request that brought it, or the guest may have changed either. Home gets a FORGET or RELEASE for one that is not used.
+ * the request that brought it, or the guest may have changed the file, its name or the directory's permissions. Home gets a FORGET or
+ * RELEASE for one that is not used.
  */
 #include "relay.h"
 #include "behind.h"
@@ -46,12 +47,42 @@ void file_readahead_ask(const struct cache *k, const struct fuse_in_header *in, 
 	asked[in->unique / 2 % ASKED] = (struct origin){in->unique, in->uid, in->gid, cache_shared(k)->total, epoch, changes, now_ms()};
 }
 
-void file_readahead_change(const struct fuse_in_header *in, uint64_t first)
+/* Return whether one of the names in a request may be that of a LOOKUP's answer, also in a directory that ignores case. */
+static int may_name(const struct answer *a, const unsigned char *names, size_t size)
+{
+	uint64_t own = listing_key(a->data, a->in.len - sizeof a->in), key;
+	for (size_t at = 0; at < size; at += strlen((const char *)names + at) + 1)
+		if (!own || !(key = listing_key(names + at, size - at)) || key >> 32 == own >> 32)
+			return 1;
+	return 0;
+}
+
+/* Return whether a request leaves an answer in its directory valid, because it only makes or removes other names. */
+static int spares(const struct fuse_in_header *in, const unsigned char *body, const struct answer *a)
+{
+	size_t at, size = in->len - sizeof *in;
+	switch (in->opcode) {
+	case FUSE_UNLINK: case FUSE_RMDIR: at = 0; break;
+	case FUSE_MKDIR: case FUSE_RENAME: at = 8; break;
+	case FUSE_CREATE: case FUSE_RENAME2: at = 16; break;
+	default: return 0;
+	}
+	if (a->in.opcode == FUSE_LOOKUP)
+		return at < size && !may_name(a, body + at, size - at);
+	/* the name of an open is that of its LOOKUP, if that has not been used yet */
+	for (const struct answer *entry = answers; entry != a; entry = entry->next)
+		if (entry->in.opcode == FUSE_LOOKUP && entry->in.unique == a->in.nodeid)
+			return !entry->is_void;
+	return 0;
+}
+
+void file_readahead_change(const struct fuse_in_header *in, const unsigned char *body, uint64_t first)
 {
 	uint64_t second = in->opcode == FUSE_RENAME || in->opcode == FUSE_RENAME2 || in->opcode == FUSE_LINK ? first : in->nodeid;
 	changes++;
 	for (struct answer *a = answers; a; a = a->next) {
-		a->is_void |= a->in.nodeid == in->nodeid || a->in.unique == in->nodeid || a->in.nodeid == second || a->in.unique == second;
+		int is_near = a->in.nodeid == in->nodeid || a->in.unique == in->nodeid || a->in.nodeid == second || a->in.unique == second;
+		a->is_void |= is_near && !spares(in, body, a);
 		a->is_void |= a->in.pid && fuse_takes_name(in->opcode); /* perhaps one of its other links */
 	}
 }

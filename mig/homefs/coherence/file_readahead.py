@@ -207,7 +207,9 @@ class FileReadaheadLayer:
         if credit.amount < 1 or not _is_plain(node) or is_pid_file(node.name) or not self._changes.files.is_watched(node.key):
             return False
         st = os.stat(self._o.nodes.get(node.id).fd)
-        if not _links_allow(r, st) or not node.attrs_until or not _is_as_sent(node, st) or not settled(now := version(st)):
+        if not _links_allow(r, st) or not node.attrs_until or node.dropped or not _is_as_sent(node, st):
+            return False
+        if not settled(now := version(st)):
             return False
         may_have_old_pages = node.read and node.version != now
         if node.has_shrunk or node.host_size != st.st_size or (may_have_old_pages and node.has_timestamps):
@@ -261,8 +263,9 @@ def _links_allow(r: Request, st: os.stat_result) -> bool:
 
 
 def _is_as_sent(node: Node, st: os.stat_result) -> bool:
-    """Return whether the guest does not have the file open, and ``st`` is what its host was told last."""
-    return not node.handles and not node.dropped and version(st) == node.sent_version and st.st_mode == node.sent_ownership[0]
+    """Return whether the guest does not have the file open, and ``st`` agrees with the attributes that its host has kept."""
+    has_size = not node.dropped or (st.st_size == node.host_size and not node.has_shrunk)
+    return not node.handles and node.has_version(version(st)) and has_size and st.st_mode == node.sent_ownership[0]
 
 
 def _files(directory: Node) -> list[tuple[bytes, int]]:

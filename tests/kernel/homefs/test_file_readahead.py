@@ -211,3 +211,17 @@ def test_scans_agree_with_home_after_random_changes(guest: Guest) -> None:
                     exec(action.format(*(str(guest.here / path) for path in chosen), text), {"os": os, "put": lambda f, t: put(Path(f), t)})
             files = [guest.here / d / name for name in names[at : at + 5]]
             assert guest.read(d, names[at : at + 5]) == [file.read_text() if file.exists() else "ENOENT" for file in files], action
+
+
+@both_builds
+def test_a_scan_that_removes_or_replaces_each_file_rarely_waits_for_a_lookup(guest: Guest) -> None:
+    for action in ("os.unlink(f'{d}/{name}')", "os.rename(f'{d}/{name}', f'{d}/{name}.old')"):
+        until(lambda: waits_of(guest, ORDERS["names"], action, "None") < (100 if "unlink" in action else 600), action)  # noqa: B023
+
+
+def test_files_that_the_guest_has_written_get_their_entries_ahead(guest: Guest) -> None:
+    guest.do("for n in range(100): os.write(fd := os.open(f'{n:02}', os.O_WRONLY | os.O_CREAT), b'x' * n); os.close(fd)")
+    time.sleep(3.6)  # the entries time out
+    guest.home.requests()
+    assert guest.ask("[os.stat(f'{n:02}').st_size for n in range(100)]") == list(range(100))
+    assert guest.home.requests()[p.LOOKUP] < 90
