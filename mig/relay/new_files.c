@@ -1,4 +1,5 @@
-/* new_files: the attributes of files that the guest has just created, so that their times and mode can follow behind (behind.c).
+/* new_files: the attributes of files that the guest has just created, so that their times and mode can follow behind (behind.c). So
+ * can a chown to the owner and group that they have, which compressors make for each file.
  *
  * The reply to a SETATTR must carry attributes. With a timeout of zero no program sees them, but the kernel takes the size and the number
  * of links from them. Those are known for a file that was created write-only, for as long as the relay has answered all its requests.
@@ -7,7 +8,9 @@
 #include <linux/fuse.h>
 #include <string.h>
 
-enum { NEW_FILES = 16, HARMLESS = FATTR_MODE | FATTR_ATIME | FATTR_MTIME | FATTR_ATIME_NOW | FATTR_MTIME_NOW };
+enum { NEW_FILES = 16 };
+enum { TIMES = FATTR_ATIME | FATTR_MTIME | FATTR_ATIME_NOW | FATTR_MTIME_NOW };
+enum { HARMLESS = TIMES | FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_KILL_SUIDGID };
 
 static struct new_file {
 	uint64_t node, handle;
@@ -32,6 +35,8 @@ uint64_t new_file_set(uint64_t node, const struct fuse_setattr_in *set, struct f
 {
 	struct new_file *f = &files[node % NEW_FILES];
 	if (f->node != node || set->valid & ~HARMLESS || (set->valid & FATTR_MODE && set->mode & 07000))
+		return 0;
+	if ((set->valid & FATTR_UID && set->uid != f->attr.uid) || (set->valid & FATTR_GID && set->gid != f->attr.gid))
 		return 0;
 	if (set->valid & FATTR_MODE)
 		f->attr.mode = (f->attr.mode & ~0777) | (set->mode & 0777);

@@ -244,6 +244,16 @@ for n in range(20):
     assert guest.ask("[[(st := os.stat(str(n))).st_size, st.st_mtime, st.st_mode] for n in range(20)]") == expected
 
 
+def test_a_chown_that_changes_nothing_does_not_wait_for_home(guest: RelayedGuest) -> None:
+    make = """
+for n in range(20):
+    fd = os.open(str(n), os.O_WRONLY | os.O_CREAT); os.write(fd, b"x"); os.chown(fd, -1, 1000); os.chown(fd, 1000, -1); os.close(fd)"""
+    assert waits(guest, make, p.SETATTR) < 20
+    for ids in ("0, -1", "-1, 0"):
+        guest.do(f"fd = os.open('{ids}', os.O_WRONLY | os.O_CREAT)\ntry: os.chown(fd, {ids}); got = 0\nexcept OSError as e: got = e.errno")
+        assert guest.ask("errno.errorcode.get(got)") == "EPERM"
+
+
 @pytest.mark.parametrize(
     "between",
     [
