@@ -11,12 +11,14 @@ import errno
 import os
 import struct
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.coherence.access_patterns import MAX_WINDOW
 from mig.homefs.handles import DirEntry, OpenDirectory
 from mig.homefs.node import Node
 from mig.homefs.operations import Operations
@@ -26,16 +28,25 @@ MAX_DIRECTORIES, MAX_QUERIES = 32, 8
 """Maximum numbers of recently listed directories, and of different requests for each."""
 WINDOW = 256
 """Maximum number of names that one reply covers."""
+MAX_RENEWED = 2048
+"""Maximum number of names in a directory that are checked again when the relay's copy has timed out."""
 _ALL = b""
 """Stands for LISTXATTR in place of an attribute's name."""
+
+
+@dataclass(slots=True)
+class _Checked:
+    positions: set[int] = field(default_factory=set)
+    nodes: set[int] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class _Listed:
     names: list[DirEntry]
     sent: int = 0
+    expires_at: float = 0.0  # monotonic: when the oldest of the checks times out on the host
     positions: dict[bytes, int] = field(default_factory=dict)
-    checked: dict[bytes, set[int]] = field(default_factory=dict)  # positions by attribute: each is checked once for each listing
+    checked: dict[bytes, _Checked] = field(default_factory=dict)  # by attribute
 
 
 class XattrLayer:
@@ -85,32 +96,40 @@ class XattrLayer:
         if not r.cache & p.WANTS_NEIGHBOURS or not self._is_allowed():
             return b""
         node = self._o.nodes.get(r.node)
-        numbers = (self._o.nodes.cached_child(node.parent, name) for name in self._unchecked(node, attribute))
-        if not (found := [number for number in numbers if self._lacks(number, attribute)]):
+        if not (found := [number for number in self._unchecked(node, attribute) if self._lacks(number, attribute)]):
             return b""
         r.unique |= p.CACHEABLE
         return struct.pack(f"={len(found) + 1}Q", *found, len(found))
 
-    def _unchecked(self, node: Node, attribute: bytes) -> list[bytes]:
-        """Return the names that follow ``node`` in its directory's listing, or none if this is the first request for ``attribute``."""
+    def _unchecked(self, node: Node, attribute: bytes) -> set[int]:
+        """Return the nodes that follow ``node`` in its directory's listing or were looked up just after it; none at the first request."""
+        nodes = self._o.nodes
         with self._lock:
             if (listed := self._listed.get(node.parent)) is None:
-                return []
+                return set()
             if attribute not in listed.checked:
                 if len(listed.checked) < MAX_QUERIES:
-                    listed.checked[attribute] = set()
-                return []
+                    listed.checked[attribute] = _Checked()
+                return set()
+            if (now := time.monotonic()) >= listed.expires_at and len(listed.names) <= MAX_RENEWED:
+                listed.checked, listed.expires_at = {known: _Checked() for known in listed.checked}, now + p.MISSING_S
             listed.positions = listed.positions or {entry.name: at for at, entry in enumerate(listed.names)}
             first, checked = listed.positions.get(node.name, 0), listed.checked[attribute]
-            window = ((first + ahead) % listed.sent for ahead in range(min(WINDOW, listed.sent)))
-            checked.update(new := [at for at in window if at not in checked])
-            return [listed.names[at].name for at in new]
+            window = {(first + ahead) % listed.sent for ahead in range(min(WINDOW, listed.sent))} - checked.positions
+            others = [nodes.dentry(node.parent, listed.names[at].name) for at in window]
+            others += map(nodes.by_id.get, range(node.id, node.id + MAX_WINDOW + 1))  # file read-ahead makes them in the guest's order
+            new = {other.id for other in others if other is not None and other.parent == node.parent and not other.parked} - checked.nodes
+            checked.positions |= window
+            checked.nodes |= new
+            return new
 
     def _lacks(self, number: int, attribute: bytes) -> bool:
         """Return whether the guest would find no ``attribute`` on a node, and a change of that is sure to be noticed."""
         nodes = self._o.nodes
-        if (node := nodes.by_id.get(number)) is None or node.virtual or (node.regular and node.handles):
-            return False  # the relay may change the mode of an open file without asking
+        if (node := nodes.by_id.get(number)) is None or node.virtual:
+            return False
+        if node.handles and any(f.flags & os.O_ACCMODE for f in self._o.handles.of_node(number)):
+            return False  # the relay may change the mode of a file that is being written, without asking
         try:
             if nodes.may_have_stale_name(number) or not self._track(number):  # first: the check may race a change
                 return False

@@ -93,3 +93,19 @@ XattrLayer._lacks = lacks
 
         until(is_changed)
         assert guest.ask("look('d/3')") == SET
+
+
+def test_a_copy_in_the_order_of_names_needs_few_requests(guest):
+    numbers = iter(range(1 << 30))
+
+    def requests():
+        d = str(next(numbers))
+        for n in range(900):  # most get no entry with the listing
+            put(guest.here / d / f"{n:03}", "")
+        guest.home.requests()
+        guest.do(f"""
+            for name in sorted(os.listdir('{d}')):
+                fd = os.open(f'{d}/{{name}}', os.O_RDONLY); assert not os.listxattr(fd); os.close(fd)""")
+        return guest.home.requests()[p.LISTXATTR]
+
+    until(lambda: requests() < 300)
