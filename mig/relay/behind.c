@@ -205,7 +205,7 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		return d->handle == b->handle && d->node == in->nodeid && d->epoch == epoch && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 	case FUSE_RELEASE: case FUSE_RELEASEDIR:
 		return (d = find(in->nodeid, b->handle)) && defer_close(c, in, d, message);
-	case FUSE_OPEN:
+	case FUSE_OPEN: case FUSE_OPENDIR:
 		return cancel_close(c, in, message);
 	case FUSE_SETLK: case FUSE_SETLKW:
 		return locks_cover(in->nodeid, &b->lock) && defer(c, in, message, in->len);
@@ -401,7 +401,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 			n = xattrs_take(unique, message, n);
 		n = own_writes_reply(unique, message, n, is_delegated);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
-		if (r->opcode == FUSE_OPEN && is_delegated)
+		if ((r->opcode == FUSE_OPEN || r->opcode == FUSE_OPENDIR) && is_delegated)
 			reopen_reply(out.unique, message + sizeof out, n - sizeof out);
 		if (!locks_reply(unique, is_delegated) && is_delegated)
 			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);

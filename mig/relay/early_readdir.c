@@ -1,4 +1,4 @@
-/* early_readdir: the host's relay answers a directory's first READDIR with the names that home has attached to the OPENDIR
+/* early_readdir: the host's relay answers a READDIR at a directory's start with the names that home has attached to the OPENDIR
  * (mig/homefs/coherence/early_readdir.py).
  *
  * The names come without entries, so the kernel's lookup counts do not depend on their use. They are valid until an invalidation of the
@@ -63,7 +63,6 @@ int early_readdir_answer(struct conn *c, const struct fuse_in_header *in, const 
 		memcpy(out + n + plus, kept.names + at, length);
 		at += length, n += plus + length;
 	}
-	kept.node = 0;
 	if (!n || !fuse_reply(c->plain, in->unique, 0, out, n))
 		return 0;
 	if (at == kept.size)

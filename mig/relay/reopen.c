@@ -2,7 +2,9 @@
  *
  * Scripts append to a log line by line, or read one file in a loop. While the RELEASE is the last request in the queue (queue.c), home
  * still has the file open, and a repetition of the OPEN cancels both. Home marks the opens that allow this (LEASED without CACHEABLE;
- * mig/homefs/coherence/reopens.py). The right ends with the handle's delegation, and with any request for home other than a READ.
+ * mig/homefs/coherence/reopens.py). The right ends with the handle's delegation, and with any request for home that does not read.
+ *
+ * The same holds for a directory: rm -r opens each one to see whether it is empty, and again to read it.
  */
 #include "relay.h"
 #include "behind.h"
@@ -21,10 +23,11 @@ static struct {
 
 void reopen_request(const struct fuse_in_header *in, unsigned char *message, int is_alone)
 {
-	if (in->opcode == FUSE_READ)
+	if (in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS)
 		return;
 	last = (typeof(last)){0};
-	if (in->opcode != FUSE_OPEN || !in->uid || !is_alone || in->len != sizeof *in + sizeof last.open || in->unique & PREFETCH_NUMBER)
+	int opens = in->opcode == FUSE_OPEN || in->opcode == FUSE_OPENDIR;
+	if (!opens || !in->uid || !is_alone || in->len != sizeof *in + sizeof last.open || in->unique & PREFETCH_NUMBER)
 		return;
 	last.in = *in;
 	memcpy(&last.open, message + sizeof *in, sizeof last.open);

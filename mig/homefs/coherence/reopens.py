@@ -28,8 +28,17 @@ class ReopenLayer:
         self._o, self._sharing, self._changes, self._is_allowed = operations, sharing, changes, is_allowed
 
     def wrap(self, table: Table) -> Table:
-        """Return ``table`` with the handler of this layer."""
-        return table | {p.OPEN: partial(self._open, table[p.OPEN])}
+        """Return ``table`` with the handlers of this layer."""
+        return table | {p.OPEN: partial(self._open, table[p.OPEN]), p.OPENDIR: partial(self._opendir, table[p.OPENDIR])}
+
+    def _opendir(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        """Mark the open of a directory whose attributes were recorded before its permissions were checked (:mod:`.early_readdir`)."""
+        is_tracked = r.cache & p.WANTS_REOPEN and r.cache & p.WANTS_NAMES and self._is_allowed() and self._o.nodes.attributes_ahead(r.node)
+        reply = inner(r)
+        is_plain = isinstance(reply, bytes) and r.unique & (p.DELEGATED | p.CACHEABLE) == p.DELEGATED
+        if is_tracked and is_plain and r.unique & p.HAS_ATTRIBUTES:
+            r.unique |= p.LEASED
+        return reply
 
     def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
         node, flags = self._o.nodes.by_id.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]

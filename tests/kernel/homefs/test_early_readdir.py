@@ -89,3 +89,21 @@ def test_a_listing_still_brings_the_entries_that_the_host_lacks(guest: RelayedGu
     guest.home.requests()
     assert guest.ask("len(os.listdir('d'))") == 20
     assert guest.home.requests()[p.READDIRPLUS]
+
+
+@both_builds
+def test_a_second_open_needs_no_request_and_shows_each_change(guest: RelayedGuest) -> None:
+    guest.do("def listed(d):\n try: return sorted(os.listdir(d))\n except OSError as e: return errno.errorcode[e.errno]")
+    changes = _CHANGES | {"chmod": ("os.chmod('{0}', 0)", "EACCES"), "move": ("os.rename('{0}', '{0}.old')", "ENOENT")}
+    for who in ("guest", "home"):
+        for case, (change, expected) in changes.items():
+            make(guest, d := f"{who} {case}", ["a", "b"])
+
+            def is_repeated(d: str = d) -> bool:
+                guest.home.requests()
+                assert guest.ask(f"[listed('{d}') for _ in range(10)]") == [["a", "b"]] * 10
+                return guest.home.requests().total() < 8
+
+            until(is_repeated)
+            exec(change.format(guest.here / d), {"os": os}) if who == "home" else guest.ask(change.format(d))
+            assert guest.ask(f"listed('{d}')") == expected, d
