@@ -277,7 +277,7 @@ class Operations(NameOperations):
             reply = p.FOPEN_DIRECT_IO
         if node.regular and _to_be_bound(r, flags):
             reply = p.FOPEN_DIRECT_IO
-        if generated := node.regular and _is_generated(node, fd, flags):
+        if generated := node.regular and not r.changes and _is_generated(node, fd, flags):
             reply = p.FOPEN_DIRECT_IO  # the page cache reads no further than the size
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # closing this file must not release locks
@@ -285,7 +285,8 @@ class Operations(NameOperations):
         no_flush = r.uid != 0 and not flags & os.O_ACCMODE and node.is_code and not self.locks.has_record_locks(node.id)
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
-        node.user = syscalls.file_ids()
+        if node.is_remote:
+            node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
         opened.is_renumbered = self.arrival.is_restoring(r.uid) and self.arrival.is_renumbered
         if self.arrival.is_leaving_home(r.uid):
