@@ -20,7 +20,6 @@ from mig.kernel import syscalls
 
 _OPEN = 500
 """Maximum number of directories that are kept open."""
-_EXCHANGE, _NOREPLACE = 2, 1
 
 
 class Tree:
@@ -117,7 +116,7 @@ class Tree:
         def between(source: int, target: int) -> None:
             with rights.permitted(*needs):
                 try:
-                    syscalls.renameat2(source, name, target, new_name, _EXCHANGE if exchange else _NOREPLACE)
+                    syscalls.renameat2(source, name, target, new_name, syscalls.RENAME_EXCHANGE if exchange else syscalls.RENAME_NOREPLACE)
                 except OSError as e:
                     if e.errno != errno.EINVAL or exchange or self.look(to, new_name) is not None:
                         raise
