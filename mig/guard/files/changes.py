@@ -89,11 +89,17 @@ class Layout:
     when: int
     inodes: list[int]
     births: dict[int, int] = field(default_factory=dict)
-    """The birth times of the inodes that were added later; 0: unknown."""
+    """The birth time of each inode; 0: unknown.  An older version has recorded only those of the inodes that were added later."""
+    ctimes: dict[int, int] = field(default_factory=dict)
+    """The ctime of each inode at the creation; empty from an older version.  A comparison with ``when`` fails if the clock is set back."""
 
     def is_reused(self, inode: int, born: int) -> bool:
         """Return whether a file with this number and birth time is another than the one from home, which the job has deleted."""
-        return 0 < self.births.get(inode, self.when) < born
+        return self.births[inode] not in (0, born) if inode in self.births else self.when < born
+
+    def is_changed(self, st: os.stat_result) -> bool:
+        """Return whether a file was changed or added after the tree's creation."""
+        return st.st_ctime_ns != self.ctimes.get(st.st_ino) if self.ctimes else st.st_ctime_ns > self.when
 
 
 class _Now:
@@ -140,7 +146,7 @@ class _Now:
         xattrs = {name: value for name, value in fact.xattrs.items() if name != _BLANK}
         self.things[number] = FileInfo(
             st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_rdev, fact.target, xattrs,
-            st.st_ctime_ns > self._laid.when or not is_same, stat.S_ISREG(st.st_mode) and _BLANK not in fact.xattrs,
+            self._laid.is_changed(st) or not is_same, stat.S_ISREG(st.st_mode) and _BLANK not in fact.xattrs,
             origin if is_same else b"", (entry.mode, entry.size, entry.mtime) if entry and is_same else (0, 0, 0),
         )  # fmt: skip
         return number

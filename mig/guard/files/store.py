@@ -32,7 +32,7 @@ from mig.guard.files import build_tree, contents, local_copies
 from mig.guard.files.changes import Layout
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.homefs.undo import files
-from mig.kernel import syscalls
+from mig.kernel import libc, syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.kernel.timestamps import settle_ns
 from mig.messages import replicas
@@ -72,7 +72,6 @@ class Replica:
             self.table = Table()  # they have been laid out
             (self.directory / "laid").unlink(missing_ok=True)
             (self.directory / "contents").mkdir(mode=0o700, parents=True)
-            _check(self.directory)
         self._drop_others(-1)
         had = replace(self.table, first_keys={}).pack() if self.table.entries else b""  # which any version can read
         wire.send(conn, **replicas.Have(size=len(had), takes_first_keys=True).to_map())
@@ -145,10 +144,11 @@ class Replica:
             files.sync(str(tree.parent))
         shutil.rmtree(self.directory / "contents", ignore_errors=True)
         if not (self.directory / "laid").exists():
-            inodes = [os.lstat(os.fsencode(tree) + path).st_ino for path in self.table.paths()]
+            found = [(os.lstat(path), libc.birth_time(path)) for path in (os.fsencode(tree) + path for path in self.table.paths())]
+            columns = zip(*((st.st_ino, born, st.st_ctime_ns) for st, born in found), strict=True)
             when = time.time_ns()
             time.sleep(settle_ns(os.stat(tree).st_ctime_ns) / 1e9)  # whatever is changed from now on has a later ctime
-            files.write_atomically(self.directory / "laid", msgpack.packb((when, inodes)))
+            files.write_atomically(self.directory / "laid", msgpack.packb((when, *columns)))
 
     def lacking(self) -> list[str]:
         """Return the paths that the job waits for and that have not been fetched yet."""
@@ -172,10 +172,10 @@ class Replica:
     def laid(self) -> Layout:
         """Return the record that :meth:`lay_out` has stored.  Raises :class:`MigError` if there is none."""
         try:
-            when, inodes = msgpack.unpackb((self.directory / "laid").read_bytes())
+            when, inodes, *times = msgpack.unpackb((self.directory / "laid").read_bytes())
         except (OSError, ValueError) as e:
             raise MigError(f"the job's files were not laid out in {self.directory}") from e
-        return Layout(when, inodes)
+        return Layout(when, inodes, *(dict(zip(inodes, column, strict=True)) for column in times))
 
     def given(self) -> tuple[Table, Layout]:
         """Return the table and the inode numbers of everything that came from home, including entries that were fetched later."""
@@ -218,7 +218,8 @@ class _TreeReceiver:
         self.bytes = 0
 
     def check(self, most: int) -> None:
-        """Raise :class:`MigError` if the tree exceeds ``most`` bytes or does not fit on the disk."""
+        """Raise :class:`MigError` if the tree exceeds ``most`` bytes or does not fit on the disk, or if that is unsuitable."""
+        _check(self._store.directory)
         size = sum(c.size for c in self._table.contents.values())
         if size > most:
             raise MigError(f"the job uses files of {size >> 20} MiB at home, and its guard accepts at most {most >> 20} MiB")
@@ -332,7 +333,14 @@ class _Files:
 
 
 def _check(directory: Path) -> None:
-    """Raise :class:`MigError` if the file system of ``directory`` lacks the extended attributes that mark blanks."""
+    """Raise :class:`MigError` if the file system of ``directory`` lacks the extended attributes that mark blanks, or the birth times
+    that tell a new file from the deleted one whose inode it has.
+    """
+    if not libc.birth_time(bytes(directory)):
+        raise MigError(
+            f"the guard's file system of {directory} has no birth times, which copies of files need",
+            hint="choose another guard, or use ext4 with 256-byte inodes, XFS v5 or btrfs there",
+        )
     try:
         os.setxattr(directory, BLANK, MADE.pack(0, 0, 0))
     except OSError as e:

@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from mig.checkpoints.disk import About, CheckpointDir
@@ -190,3 +191,38 @@ def test_a_file_that_a_restart_has_recreated_keeps_its_number_on_the_guard(job: 
     progress.record_recreated(str(job.kept / "undo"), {libc.identity(str(job.here / "db")): 7})
     job.take_over("db")
     assert home_keys(str(job.tree))[libc.identity(str(job.there / "db"))][1] == 7
+
+
+def test_a_disk_without_birth_times_gets_no_replica(job: Job) -> None:
+    """The guard could not tell a new file from the deleted one whose inode it has."""
+    (store := job.tree.parent).mkdir()
+    subprocess.run(["mkfs.ext4", "-q", "-I", "128", "-O", "^has_journal", f"{store}.img", "2G"], check=True, capture_output=True)
+    subprocess.run(["mount", "-o", "loop", f"{store}.img", store], check=True)
+    try:
+        with pytest.raises(MigError, match="no birth times"):
+            job.take_over()
+    finally:
+        libc.umount2(str(store), libc.MNT_DETACH)
+
+
+def test_results_come_home_after_the_guards_clock_was_set_back(job: Job) -> None:
+    for name in ("written", "replaced"):
+        job.write(job.here / name, b"old")
+    job.take_over("written", "replaced")
+    os.link(job.here / "replaced", job.here / "backup")
+    when, *rest = msgpack.unpackb((laid := job.tree.parent / "laid").read_bytes())
+    laid.write_bytes(msgpack.packb((when + 3600 * 10**9, *rest)))
+    (job.there / "replaced").unlink()
+    for name in ("replaced", "written"):
+        job.write(job.there / name, b"new")
+    assert job.come_home() == []
+    assert {f.name: f.read_text() for f in job.here.iterdir()} == {"written": "new", "replaced": "new", "backup": "old"}
+
+
+def test_the_layout_of_an_older_version_is_read(job: Job) -> None:
+    job.write(job.here / "result", b"old")
+    job.take_over("result")
+    laid = job.tree.parent / "laid"
+    laid.write_bytes(msgpack.packb(msgpack.unpackb(laid.read_bytes())[:2]))
+    job.write(job.there / "result", b"new")
+    assert job.come_home() == [] and (job.here / "result").read_bytes() == b"new"
