@@ -24,7 +24,7 @@ from mig.errors import MigError
 from mig.guard import fetch_checkpoint, replicate, state
 from mig.guard.files import results, send
 from mig.guard.files.as_user import as_user
-from mig.guard.job_output import open_output
+from mig.guard.job_output import apart_directory, open_output
 from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.guard import Output, Ready
@@ -44,7 +44,7 @@ def fetch(kept: CheckpointDir) -> dict[str, Any]:
     """Fetch the job's results and output.  ``conflicts`` lists paths that others have changed; the job's versions are below ``apart``."""
     about = kept.about()
     with _connected(about, lacks=False) as conn:
-        apart = f"{about.directory}/mosrun-{about.pid}.apart"
+        apart = as_user(str(kept.directory), lambda: apart_directory(about))
         taken = results.take(conn, str(kept.directory), apart=apart)
         size = replicate.expect(conn, Output).size
         out = as_user(str(kept.directory), lambda: _write(about, _parts(conn, size))) if size else ""

@@ -8,6 +8,7 @@ import os
 import stat
 
 from mig.checkpoints.disk import About
+from mig.kernel import syscalls
 
 _FALLBACK = "/var/tmp"
 """The output directory for a job whose own directory is gone, is not writable, or is on another machine."""
@@ -22,6 +23,16 @@ def open_output(about: About, *, on_guard: bool = False) -> tuple[int, str]:
             if e.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise
     return _open_in(_FALLBACK, about)
+
+
+def apart_directory(about: About) -> str:
+    """Return the directory for the job's versions of conflicting files.  Call as the job's user."""
+    directory = about.directory
+    try:
+        syscalls.access(directory, os.W_OK | os.X_OK)
+    except OSError as e:  # EROFS may mean that the disk has failed: then the guard keeps the results until it is repaired
+        directory = _FALLBACK if e.errno in (errno.EACCES, errno.ENOENT) else directory
+    return f"{directory}/mosrun-{about.pid}.apart"
 
 
 def _open_in(directory: str, about: About) -> tuple[int, str]:

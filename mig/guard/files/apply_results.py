@@ -9,8 +9,9 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 
 from mig.errors import MigError
 from mig.guard.files import disk_space, local_copies
@@ -23,6 +24,8 @@ from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 
 _ASIDE = b".mig-back-"
+_DENIED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EXDEV, errno.EBUSY)
+"""The errors that no retry cures.  The guard's replica has neither home's mounts nor their flags."""
 _PLACE = 1 << 62
 """First number for the directories in which files are parked during renames."""
 
@@ -46,6 +49,7 @@ class ResultApplier:
         """Whether anything at home may have been changed."""
         self._renamed_only = set[int]()
         """Files whose contents the job has not changed, and others have: they stay as they are."""
+        self._writing = set[int]()
         self._aside: dict[int, tuple[int, bytes]] = {}
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
@@ -81,15 +85,14 @@ class ResultApplier:
         self._begun = True
         wanted = {link.thing for link in self._changes.new}
         for link in self._changes.gone:
-            try:
+            with _unless_denied(partial(self._conflict, link.thing)):
                 self._take_away(link, wanted)
-            except PermissionError:
-                self._conflict(link.thing)
         for link in self._changes.new:
-            try:
+            with _unless_denied(partial(self._set_apart, link.thing, self._changes.things[link.thing])):
                 self._put(link)
-            except PermissionError:
-                self._set_apart(link.thing, self._changes.things[link.thing])
+        for link in self._changes.gone:
+            if link.thing in self._aside:
+                self._unpark(link)
         for number, thing in self._changes.things.items():
             if not (thing.origin and thing.changed) or number in self._apart_of:
                 continue
@@ -128,6 +131,15 @@ class ResultApplier:
         else:
             os.unlink(link.name, dir_fd=directory)
 
+    def _unpark(self, link: Link) -> None:
+        """Give a parked file its old name back, because it could not get its new one.  If that is taken too, report where it is."""
+        (place, name), directory = self._aside.pop(link.thing), self._fds.get(link.above, -1)
+        if directory >= 0 and _look(directory, link.name) is None:
+            with suppress(FileNotFoundError):  # the job has removed that directory
+                os.rename(name, link.name, src_dir_fd=place, dst_dir_fd=directory)
+                return
+        self.conflicts.append(os.fsdecode(os.path.join(self._places[link.above], name)))
+
     def _put(self, link: Link) -> None:
         number, thing, directory = link.thing, self._changes.things[link.thing], self._fds.get(link.above, -1)
         path = self._paths[number] = self._paths.get(link.above, b"").rstrip(b"/") + b"/" + link.name
@@ -140,8 +152,9 @@ class ResultApplier:
         elif directory < 0 or st is not None:
             self._set_apart(number, thing)
         elif number in self._aside:
-            place, name = self._aside.pop(number)
+            place, name = self._aside[number]
             os.rename(name, link.name, src_dir_fd=place, dst_dir_fd=directory)
+            del self._aside[number]
         elif number in self._fds and not stat.S_ISDIR(thing.mode):
             os.link(f"/proc/self/fd/{self._fds[number]}", link.name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=True)
         elif thing.origin:
@@ -195,15 +208,15 @@ class ResultApplier:
                 pwrite_all(fd, data or bytes(BLOCK), offset)
 
     def _writable(self, number: int) -> _Opened:
-        if number not in self._apart_of:
-            try:
+        if number not in self._apart_of and number not in self._writing:
+            self._writing.add(number)
+            fd, thing = self._file(number), self._changes.things[number]
+            with _unless_denied(partial(self._set_apart, number, thing)):
                 # an owner can write despite the mode, which matters only if somebody has protected the file since the checkpoint
-                if not (rights.owns(fd := self._file(number)) and os.fstat(fd).st_mode == self._changes.things[number].was[0]):
+                if not (rights.owns(fd) and os.fstat(fd).st_mode == thing.was[0]):
                     syscalls.access(f"/proc/self/fd/{fd}", os.W_OK)
-            except PermissionError:
-                self._set_apart(number, self._changes.things[number])
-            else:
-                self._journal.begin_change(number)
+                with _Opened(fd, os.O_WRONLY):
+                    self._journal.begin_change(number)
         return _Opened(self._file(number), os.O_WRONLY)
 
     def _file(self, number: int) -> int:
@@ -264,6 +277,16 @@ class ResultApplier:
         self._journal.close(over=over or not self._begun)
         for fd in self._apart_of.values():
             os.close(fd)
+
+
+@contextmanager
+def _unless_denied(instead: Callable[[], object]) -> Iterator[None]:
+    try:
+        yield
+    except OSError as e:
+        if e.errno not in _DENIED:
+            raise
+        instead()
 
 
 def _surviving(path: bytes, gone: set[bytes]) -> bytes:
@@ -331,7 +354,7 @@ def _make(thing: FileInfo, name: bytes, directory: int) -> int:
 
 
 def _set_attributes(fd: int, thing: FileInfo, *, keeps_mode: bool) -> bool:
-    """Set those attributes of ``thing`` that differ.  Returns False if the job's user lacks permission."""
+    """Set those attributes of ``thing`` that differ.  Returns False if that is denied."""
     path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
     try:
         if (st.st_uid, st.st_gid) != (thing.uid, thing.gid):
@@ -347,6 +370,8 @@ def _set_attributes(fd: int, thing: FileInfo, *, keeps_mode: bool) -> bool:
             os.chmod(path, thing.mode & 0o7777)
         if os.fstat(fd).st_mtime_ns != thing.mtime:
             os.utime(path, ns=(thing.atime, thing.mtime))
-    except PermissionError:
+    except OSError as e:
+        if e.errno not in _DENIED:
+            raise
         return False
     return True

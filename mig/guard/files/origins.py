@@ -12,6 +12,9 @@ from mig.guard.files.store import Replica
 from mig.guard.files.table import Key
 from mig.kernel import libc
 
+_NEW_DEVICE = 1 << 48
+"""Marks a device that the checkpoint does not know, and that has got the number of one that it knows."""
+
 
 def home_keys(tree: str) -> dict[Key, Key]:
     """Map the key of each file that was laid out in ``tree`` to its key at home: in a checkpoint's tree, the one that the job knows."""
@@ -31,6 +34,23 @@ class Origins:
         """A path at home for each inode of the tree."""
         self._inodes = {(e.key, e.mode, e.size, e.mtime): inode for e, inode in zip(table.entries, self._laid.inodes, strict=True)}
         self._directories = {inode: e.key for e, inode in zip(table.entries, self._laid.inodes, strict=True) if stat.S_ISDIR(e.mode)}
+        self._mount_points = table.mount_points()
+
+    def mount_point(self, path: bytes) -> bytes:
+        """Return the root of home's file system that contains ``path``; b"" for that of /."""
+        while path and path not in self._mount_points:
+            path = path.rpartition(b"/")[0]
+        return path
+
+    def keys_of(self, fetched: str) -> dict[Key, Key]:
+        """Return :func:`home_keys` of a later fetch, with the device numbers of the checkpoint: home's boot may have changed them."""
+        table, devices = Replica(os.path.dirname(fetched)).table, dict[int, int]()
+        known = {self.paths[inode]: key for inode, key in self._directories.items()}
+        for e, path in zip(table.entries, table.paths(), strict=True):
+            if (key := known.get(path)) and key[1] == e.key[1]:
+                devices.setdefault(e.key[0], key[0])
+        taken = set(devices.values())
+        return {its: (devices.get(dev, dev | _NEW_DEVICE * (dev in taken)), ino) for its, (dev, ino) in home_keys(fetched).items()}
 
     def filled_alias(self, inode: int) -> bytes | None:
         """Return another path at home of the blank directory ``inode``, under which the job may have changed its entries; or None."""

@@ -29,7 +29,7 @@ from mig.homefs.mount import Mount
 from mig.homefs.node import Node
 from mig.homefs.operations import RENAME_EXCHANGE, Deferred, Request
 from mig.homefs.server import HomeServer
-from mig.kernel import libc, syscalls
+from mig.kernel import libc, procfs, syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
 """A function that reports a missing path.  Its callback runs in any thread: with True when the file has arrived, False if the guest
@@ -61,6 +61,7 @@ class BlankFiller:
 
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with handlers that first fill the blanks that they need."""
+        table = table | {op: self._on_one_device(table[op]) for op in (p.LINK, p.RENAME, p.RENAME2)}
         return table | {
             p.LOOKUP: self._inside(table[p.LOOKUP], named=True), p.OPENDIR: self._inside(table[p.OPENDIR], named=False),
             p.OPEN: self._opens(table[p.OPEN]), p.SETATTR: self._resizes(table[p.SETATTR]), p.LISTXATTR: self._lists(table[p.LISTXATTR]),
@@ -84,6 +85,21 @@ class BlankFiller:
             return do(q)
 
         return looks
+
+    def _on_one_device(self, do: Do) -> Do:
+        """Wrap a handler for a link or rename, so that it fails between two file systems of home, which could not repeat it."""
+
+        def stays(q: Request) -> bytes | int | Deferred:
+            if (other := p.U64.unpack_from(q.body)[0]) != q.node:
+                with syscalls.as_root():
+                    origins = self._origins()
+                    paths = [os.fsencode(procfs.readlink(f"/proc/self/fd/{self._nodes.get(node).fd}")) for node in (other, q.node)]
+                points = {origins.mount_point(path.removeprefix(self._root)) for path in paths if path.startswith(self._root)}
+                if len(points) > 1:
+                    raise OSError(errno.EXDEV, "these are two file systems at home")
+            return do(q)
+
+        return stays
 
     def _removes(self, op: int, do: Do) -> Do:
         """Wrap a handler that removes or replaces a directory only if that is empty, as any blank seems to be."""
@@ -205,7 +221,7 @@ class BlankFiller:
         """Create blanks in the directory ``node`` for the entries of ``source`` in the fetched ``tree``, and record them."""
         listed, first = list[bytes](), dict[Key, str]()
         try:
-            origins, keys = self._origins(), home_keys(os.fsdecode(tree))
+            keys = (origins := self._origins()).keys_of(os.fsdecode(tree))
             for name in os.listdir(source):
                 st, to = os.lstat(there := f"/proc/self/fd/{source}/{name}"), f"{path}/{name}"
                 key, is_regular = keys[st.st_dev, st.st_ino], stat.S_ISREG(st.st_mode)

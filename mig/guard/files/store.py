@@ -162,7 +162,9 @@ class Replica:
 
         The job's file server finds them by itself.  Raises like :meth:`receive`.
         """
-        wire.send(conn, **replicas.Wanted(paths=self.lacking()).to_map())
+        first = {device: path for path, device in reversed(self.given()[0].mount_points().items())}
+        beside = {os.fsdecode(os.path.dirname(path)) for path in first.values()}  # they show each device's present number
+        wire.send(conn, **replicas.Wanted(paths=sorted({*self.lacking(), *beside})).to_map())
         place = self.directory / MORE / str(time.time_ns())
         more = Replica(place)
         more.commit(more.receive(conn))

@@ -117,6 +117,13 @@ class Table:
             self.entries = kept
             self.contents = {key: c for key, c in self.contents.items() if key not in gone}
 
+    def mount_points(self) -> dict[bytes, int]:
+        """Return the device of each directory whose parent is on another, by path.  An older version has left some devices 0."""
+        return {
+            path: e.key[0] for e, path in zip(self.entries[1:], self.paths()[1:], strict=True)
+            if stat.S_ISDIR(e.mode) and 0 != e.key[0] != self.entries[e.parent].key[0] != 0
+        }  # fmt: skip
+
     def paths(self) -> list[bytes]:
         """Return the path of each entry, in the same order."""
         out = list[bytes]()

@@ -88,3 +88,27 @@ def test_a_second_path_does_not_show_the_old_state(home: Home, host: Host, kept:
     home.run("assert not os.system('mount -t tmpfs none disk')")  # so that the fetch finds only the second path
     output, waits = take_over(home, kept, "os.rename('disk/proj/f', 'disk/proj/g'); say(os.listdir('far/far/away/b'))")
     assert output == "" and f"{home.here}/disk/proj" in waits[-1]
+
+
+def test_homes_file_systems_stay_apart(home: Home, host: Host, kept: str) -> None:
+    """mv(1) must copy the file, because home could not repeat a rename."""
+    home.run("open('small/f', 'w').write('moved')")
+    host.run("open('small/f').read()")
+    replicate(home, kept)
+    code = """
+        import shutil; os.mkdir("small/d"); os.link("small/f", "small/d/f")
+        say([fails(call, "small/d/f", "g") for call in (os.rename, os.link)]); shutil.move("small/f", "g")
+    """
+    assert take_over(home, kept, code) == ("['EXDEV', 'EXDEV']", [])
+    assert at_home(home, kept, "brought_home(store, Path(kept, 'guard/tree'), kept, '/')") == "[]"
+    assert home.run("say((open('g').read(), os.listdir('small')))") == "('moved', ['d'])"
+
+
+def test_a_second_path_is_known_after_homes_devices_were_renumbered(home: Home, host: Host, kept: str) -> None:
+    boot = "assert not os.system('mount -t tmpfs none disk; mkdir disk/proj; echo old > disk/proj/f')"
+    home.run(f"assert not os.system('umount -l a far/far/away/b')\n{boot}")
+    host.run("open('disk/proj/f').read()")
+    replicate(home, kept)
+    home.run(f"{boot}; assert not os.system('mount --bind disk/proj far/far/away/b')")
+    output, waits = take_over(home, kept, "os.rename('disk/proj/f', 'disk/proj/g'); say(os.listdir('far/far/away/b'))")
+    assert output == "" and f"{home.here}/disk/proj" in waits[-1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import tempfile
@@ -16,6 +17,7 @@ from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.origins import home_keys
 from mig.guard.files.store import Replica
+from mig.guard.job_output import apart_directory
 from mig.homefs.access_log import AccessLog
 from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as
@@ -226,3 +228,45 @@ def test_the_layout_of_an_older_version_is_read(job: Job) -> None:
     laid.write_bytes(msgpack.packb(msgpack.unpackb(laid.read_bytes())[:2]))
     job.write(job.there / "result", b"new")
     assert job.come_home() == [] and (job.here / "result").read_bytes() == b"new"
+
+
+def test_results_for_a_read_only_mount_are_set_apart(job: Job) -> None:
+    (job.here / "ro").mkdir()
+    os.chown(job.here / "ro", USER, USER)
+    for name in ("written", "deleted", "touched"):
+        job.write(job.here / "ro" / name, b"old")
+    subprocess.run(["mount", "--bind", "-o", "ro", job.here / "ro", job.here / "ro"], check=True)
+    try:
+        job.take_over("ro", "ro/written", "ro/touched")
+        for name in ("ro/written", "ro/made", "result"):
+            job.write(job.there / name, b"new")
+        (job.there / "ro/deleted").unlink()
+        (job.there / "ro/touched").chmod(0o600)
+        assert job.come_home() == [f"/work/ro/{name}" for name in ("deleted", "made", "touched", "written")]
+    finally:
+        libc.umount2(str(job.here / "ro"), libc.MNT_DETACH)
+    assert {(job.here / name).read_text() for name in ("apart/work/ro/written", "apart/work/ro/made", "result")} == {"new"}
+
+
+@pytest.mark.parametrize("obstacle", ["taken name", "other file system"])
+def test_a_renamed_directory_is_never_left_hidden(job: Job, obstacle: str) -> None:
+    for name in ("from", "to"):
+        (job.here / name).mkdir()
+        os.chown(job.here / name, USER, USER)
+    job.write(job.here / "from/file", b"only at home")
+    with contextlib.ExitStack() as mounts:
+        if obstacle != "taken name":
+            libc.mount("tmpfs", str(job.here / "to"), "tmpfs", 0, "")
+            mounts.callback(libc.umount2, str(job.here / "to"), libc.MNT_DETACH)
+        job.take_over("to")
+        (job.there / "from").rename(job.there / "to/new")
+        if obstacle == "taken name":
+            (job.here / "to/new").touch()
+        assert job.come_home() == ["/work/to/new"]
+    assert sorted(os.listdir(job.here)) == ["from", "to"] and (job.here / "from/file").exists()
+
+
+def test_conflicts_of_a_job_that_started_in_a_foreign_directory_have_a_place(job: Job) -> None:
+    with acting_as(User(USER, USER)):
+        places = [apart_directory(About(7, 1, "", "job", USER, USER, directory=str(start))) for start in (job.here, job.root)]
+    assert places == [f"{job.here}/mosrun-7.apart", "/var/tmp/mosrun-7.apart"]
