@@ -21,7 +21,7 @@ RETRY_S = 1.0
 
 The host's kernel retries a call only once after ESTALE, so the file must not vanish again between that lookup and the next request.
 """
-_SILLY = re.compile(rb"/\.(nfs[0-9a-f]{24}|fuse_hidden[0-9a-f]{16})$")
+SILLY = re.compile(rb"/\.(nfs[0-9a-f]{24}|fuse_hidden[0-9a-f]{16})$")
 
 
 class Holds:
@@ -57,4 +57,4 @@ class Holds:
 
 def is_silly_renamed(fd: int) -> bool:
     """Return whether the name of ``fd``, which is on NFS or libfuse, was removed and lasts only until the file is closed."""
-    return _SILLY.search(os.fsencode(procfs.readlink(f"/proc/self/fd/{fd}"))) is not None
+    return SILLY.search(os.fsencode(procfs.readlink(f"/proc/self/fd/{fd}"))) is not None

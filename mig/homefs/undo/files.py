@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Iterator
 
+from mig.homefs import nfs
 from mig.homefs.undo import aliases
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
@@ -125,7 +126,7 @@ def find_name(key: r.Key, likely: bytes, directory: bytes) -> bytes | None:
 
     for path in candidates():
         with contextlib.suppress(OSError):
-            if ((st := os.lstat(path)).st_dev, st.st_ino) == key:
+            if ((st := os.lstat(path)).st_dev, st.st_ino) == key and not nfs.SILLY.search(path):
                 return os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     return None
 

@@ -164,3 +164,18 @@ def test_removals_on_a_file_system_that_works_by_paths_are_undone(places: tuple[
     host.run("os.chdir('net/a'); os.unlink('x'); os.rename('y', 'z'); open('z', 'a').write('+')")
     assert home.ask("undo", to=1)["conflicts"] == []
     assert home.run(look) == before
+
+
+def test_a_change_through_a_removed_name_is_undone_under_the_remaining_one(places: tuple[Home, Host], tmp_path: Path) -> None:
+    """The removed name lives on as .fuse_hiddenN or .nfsN, but only until the job's descriptor is closed."""
+    home, host = places
+    guest = host.start("""
+        os.chdir("net/a"); f = os.open("first", os.O_RDWR | os.O_CREAT); os.write(f, b"old"); os.link("first", "second"); os.unlink("first")
+        time.sleep(1.1); say("linked"); sys.stdin.readline(); os.write(f, b"new")  # bindfs caches the link count for a second
+    """)
+    assert guest.line() == "linked"
+    assert home.ask("mark", number=1, directory=str(tmp_path)) == {"op": "marked"}
+    guest.end()
+    until(lambda: os.listdir(f"/proc/{home.pid}/root{home.here}/real/a") == ["second"])
+    assert home.ask("undo", to=1)["conflicts"] == []
+    assert home.run("say(open('real/a/second').read())") == "old"

@@ -17,7 +17,7 @@ from mig.homefs.undo.rollback.history import NOTHING, History, Step, path_of
 from mig.homefs.undo.rollback.progress import Checked
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer.generation import kept_as
-from mig.kernel import syscalls
+from mig.kernel import libc, syscalls
 
 CHANGED = "somebody else has changed it"
 _PERMISSIONS = "somebody else has changed its permissions or owner"
@@ -79,6 +79,8 @@ class ConflictCheck:
         with self._tree.opened(place, name, key) as fd:
             if fd < 0:
                 return CHANGED
+            if self._history.contents[key].state == r.REMOTE:
+                libc.size(f"/proc/self/fd/{fd}", cached=False)  # the cached attributes may predate another machine's write
             st = os.stat(fd)
             if stat.S_ISDIR(st.st_mode):
                 return ""

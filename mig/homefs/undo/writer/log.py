@@ -280,16 +280,18 @@ class UndoLog:
     def _path(self, st: os.stat_result, fd: int, known_as: Callable[[Key], str], *, is_read_only: bool) -> bytes:
         """Return the path by which a rollback finds the file.  If the name of ``fd`` is deleted: a link in the log, or another name."""
         key, path = (st.st_dev, st.st_ino), os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
-        if not path.endswith(b" (deleted)"):
+        if not (path.endswith(b" (deleted)") or (self._remote[key[0]] and nfs.is_silly_renamed(fd))):
             return path if is_read_only else self._paths.choose(fd, st, path)
         for number, kept in self._kept.items():
             if key in kept:
                 return os.fsencode(kept_as(self.directory, number, kept[key]))
         try:
             return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
-        except OSError:  # EXDEV
+        except OSError as e:
             if other := files.find_name(key, os.fsencode(self._root + known_as(key)), os.path.dirname(path)):
                 return other
+            if e.errno == errno.EXDEV:
+                raise OSError(e.errno, "it has changed a file whose name is deleted, on another disk") from e
             raise
 
     def _file(self, noting: Generation, key: Key, slot: int, seen: Seen, size: int, xattrs: int, *, new: bool = False) -> File:
