@@ -127,19 +127,26 @@ async def yields(kept: CheckpointDir, about: About, *, heard: Callable[[], bool]
     if (g := state.of(about)) is None:
         return False
     until = time.monotonic() + timeouts.RECOVERED()  # the pool may be about to notice that the guard is gone, or is back
+    runs_it = False  # then its silence may be that of its omdiscd alone
     while True:
         try:
-            return await _has_yielded(kept, about, g)
+            if not (runs_it := runs_it or await _has_taken_over(kept, about, g)):
+                return False
+            async with asyncio.timeout(timeouts.SAVED()):
+                while not (await ask(g.node(g.guard), nodes.Yield(job=g.job), nodes.Yielded)).done:
+                    await asyncio.sleep(_AGAIN_S)
+            return True
         except SILENT as e:
-            if isinstance(e, wire.WireError) or (heard() and time.monotonic() > until):
+            is_up = runs_it or heard()
+            if isinstance(e, wire.WireError) or (is_up and time.monotonic() > until):
                 raise _unsure(f"{about.comm} ({about.pid})", g.node(g.guard), e) from e
-            if not heard():
+            if not is_up:
                 return True
         await asyncio.sleep(_AGAIN_S)
 
 
-async def _has_yielded(kept: CheckpointDir, about: About, g: Guarded) -> bool:
-    """Ask the guard to stop its copy and wait for its confirmation; returns like :func:`yields`.  Raises one of :data:`SILENT`."""
+async def _has_taken_over(kept: CheckpointDir, about: About, g: Guarded) -> bool:
+    """Return whether the guard has a copy that must be stopped.  Raises :class:`CannotMove`, or one of :data:`SILENT`."""
     answer = await _back(kept, g)
     if answer.ok:
         return False
@@ -147,9 +154,6 @@ async def _has_yielded(kept: CheckpointDir, about: About, g: Guarded) -> bool:
     if answer.ended is not None:
         hint = f"its results are copied home automatically; to discard them: mosctl checkpoints drop {g.job} on {guard.name}"
         raise CannotMove(f"{about.comm} ({about.pid}) has ended at its guard {guard.name}; nothing was done", hint=hint)
-    async with asyncio.timeout(timeouts.SAVED()):
-        while not (await ask(guard, nodes.Yield(job=g.job), nodes.Yielded)).done:
-            await asyncio.sleep(_AGAIN_S)
     return True
 
 

@@ -35,6 +35,20 @@ def deputy(name: str) -> ProcessId | None:
     return None
 
 
+def is_recovering(name: str) -> bool:
+    """Return whether an agent is restarting a job that was taken over.  It may have outlived the omdiscd that has started it."""
+    tree, before = str(state.tree(name)), disk.everything()
+    for kept in before:
+        with contextlib.suppress(Damaged, FileNotFoundError):
+            if kept.about().root == tree:
+                try:
+                    with kept.recovery_lock():
+                        pass
+                except BlockingIOError:
+                    return True
+    return [kept.name for kept in before] != [kept.name for kept in disk.everything()]  # a recovery renames the directory
+
+
 def forget(name: str) -> None:
     """Remove everything that this node has of another node's job, including checkpoints taken here.  The job must not be running here."""
     tree = str(state.tree(name))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import signal
+
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
@@ -61,3 +64,23 @@ def test_an_interrupted_failback_leaves_one_copy(lab: LabUnderTest, expected: Ex
     job.let_end()
     lab.wait_for(lambda: not lab.alive(HOME, mosctl), "it ends")
     assert job.files() == expected[1]
+
+
+@pytest.mark.long
+def test_a_guard_that_falls_silent_during_a_failback_may_still_run_the_job(lab: LabUnderTest) -> None:
+    job = Guarded(lab, "failback-silent", "-N", "n2")
+    lab.kill(HOME)
+    lab.wait_for(job.taken_over, "its guard resumes it")
+    lab.start(HOME)
+    lab.wait_for(lambda: job.has_been(HOME, "recover", "waits"), "home knows")
+    mosctl = lab.spawn(HOME, ["mosctl", "recover", "--force", job.name], 1000, cwd="/var/tmp")
+    lab.wait_for(lab.path(GUARD, f"/var/lib/mig/guards/{job.name}/yielded").exists, "its guard has the request")
+    lab.signal(GUARD, lab.daemon_pid(GUARD), signal.SIGKILL)
+    said = lab.wait_for(lambda: re.search("goes on|two copies would run", lab.output(HOME, mosctl)), "home has decided")[0]
+    lab.restart_daemon(GUARD)
+    if said != "goes on":
+        mosctl = lab.spawn(HOME, ["mosctl", "recover", "--force", job.name], 1000, cwd="/var/tmp")
+    lab.wait_for(lambda: "goes on" in lab.output(HOME, mosctl), "it runs at home")
+    job.let_end()
+    lab.wait_for(lambda: not lab.alive(HOME, mosctl) and not lab.ask(GUARD, "checkpoints")["checkpoints"], "it ends")
+    assert said != "goes on"

@@ -7,14 +7,13 @@ import contextlib
 import logging
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from mig import timeouts
 from mig.checkpoints import disk
 from mig.checkpoints.disk import Damaged
 from mig.checkpoints.lease import longest_s
 from mig.guard import state, takeover
-from mig.kernel import pidfd
 from mig.tasks import Tasks
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -30,18 +29,8 @@ class FailbackHandler:
 
     def __init__(self, agent: Callable[[int], Link | None], events: Events) -> None:
         self._agent, self._events = agent, events
-        self._beginning: list[str] = []
         self._ending: dict[str, asyncio.Future[None]] = {}
         self._tasks = Tasks()
-
-    @contextlib.contextmanager
-    def beginning(self, root: str) -> Iterator[None]:
-        """Mark the job whose file tree is ``root`` as starting on this node, so that a failback waits for it."""
-        self._beginning.append(root)
-        try:
-            yield
-        finally:
-            self._beginning.remove(root)
 
     def asked(self, job: str, *, back: bool) -> bool:
         """Start terminating this node's copy of ``job``, and return whether it has exited.
@@ -56,22 +45,23 @@ class FailbackHandler:
             return True
         if not state.yielded(job):
             state.note_yielded(job, state.HELD)
-        if job not in self._ending:
-            self._ending[job] = self._tasks.spawn(self._end(job))
-        return self._ending[job].done()
+        if (ending := self._ending.get(job)) is None or (ending.done() and (ending.cancelled() or ending.exception())):
+            ending = self._ending[job] = self._tasks.spawn(self._end(job))
+        return ending.done()
 
     async def _end(self, job: str) -> None:
         """Terminate this node's copy of ``job`` as at a shutdown, keeping its checkpoint."""
-        while str(state.tree(job)) in self._beginning:
+        while await asyncio.to_thread(takeover.is_recovering, job):
             await asyncio.sleep(_POLL_S)
-        if (who := await asyncio.to_thread(takeover.deputy, job)) is None:
-            return
-        log.info("job %s fails back to its home: process %d is terminated here", job, who.pid)
-        if (agent := self._agent(who.pid)) is not None and agent.state is not None:
-            os.kill(agent.state.helper, signal.SIGTERM)
-        while pidfd.still(who) or not (agent is None or agent.closed):
+        agent: Link | None = None
+        while (who := await asyncio.to_thread(takeover.deputy, job)) is not None or not (agent is None or agent.closed):
+            # a new omdiscd finds the agent only after a moment
+            if who is not None and agent is None and (found := self._agent(who.pid)) is not None and found.state is not None:
+                log.info("job %s fails back to its home: process %d is terminated here", job, who.pid)
+                os.kill(found.state.helper, signal.SIGTERM)
+                agent = found
             await asyncio.sleep(_POLL_S)
-        await asyncio.sleep(longest_s(timeouts.factor()))  # its host may have missed the order: wait for the lease to expire
+        await asyncio.sleep(longest_s(timeouts.factor()))  # its host may have missed the order, also that of an earlier omdiscd
 
     async def _restart(self, job: str) -> None:
         tree = str(state.tree(job))

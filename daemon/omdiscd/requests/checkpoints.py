@@ -12,7 +12,7 @@ from functools import partial
 from mig import timeouts
 from mig.checkpoints import disk, exclusion, listing
 from mig.checkpoints.disk import About, CheckpointDir
-from mig.errors import BadInput, CannotMove, MigError, NotPermitted
+from mig.errors import BadInput, MigError, NotPermitted
 from mig.guard import failback, state, takeover
 from mig.kernel import pidfd, procfs
 from mig.messages import control as c
@@ -133,10 +133,6 @@ class CheckpointOperations:
         agent = await self.spawner.agent(s.pid)
         order = Revive(checkpoint=f"{kept.name}/{number}", ends=m.ends, trust=m.force)
         async with contextlib.AsyncExitStack() as begun:
-            if about.root:
-                begun.enter_context(self.guards.failback.beginning(about.root))
-                if state.yielded(state.of_tree(about.root)):
-                    raise CannotMove(f"{about.comm} ({about.pid}) cannot resume here: its home has taken it back")
             if m.force:
                 await begun.enter_async_context(failback.insisting(kept, about, heard=partial(self.guards.hears, about)))
             return await self._restore(agent, order, s, about)

@@ -411,6 +411,8 @@ class Supervisor:
     async def _revive(self, order: orders.Revive, old: CheckpointDir) -> float:
         """Return the wall time at which the checkpoint was taken."""
         g, kept = self._guest, self._checkpoints.kept
+        if (about := old.about()).root and guard_state.yielded(guard_state.of_tree(about.root)):  # a later failback waits for our lock
+            raise CannotMove(f"{about.comm} ({about.pid}) cannot resume here: its home has taken it back")
         await exclusion.wait_until_fenced(old)
         await faults.reach(faults.Fault.BEFORE_ADOPTED)
         self._check_placeholder(old)
