@@ -2,8 +2,8 @@
 
 Each checkpoint has one file of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
 written to, ``["named", path]`` for a name that it has created, ``["moved", path]`` for a temporary one that it has renamed,
-``["hashed", version, digest]`` for a large file, and ``["loaded", path, size, mtime]`` for a system library.  The job's own changes are
-undone, so they are not inputs.
+``["hashed", version, digest]`` for a large file, and ``["loaded", path, size, mtime]`` for a system library.  ``["incomplete"]``
+stands for a file whose path is too long.  The job's own changes are undone, so they are not inputs.
 """
 
 from __future__ import annotations
@@ -120,6 +120,8 @@ class Since(NamedTuple):
     """The names that it has created or renamed.  New regular files count only in temporary directories."""
     moved: set[bytes]
     """The temporary names that it has renamed, and had not created."""
+    is_incomplete: bool
+    """Whether it has read a file that could not be logged."""
 
     def completed(self, e: Entry) -> Entry:
         """Return ``e``, with the digest of its whole contents if that has been computed since."""
@@ -134,6 +136,7 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
     digests: dict[tuple[int, ...], bytes] = {}
     loaded: dict[bytes, tuple[int, int]] = {}
     changed, named, moved = set[tuple[int, int]](), set[bytes](), set[bytes]()
+    is_incomplete = False
     for data in [*((directory / str(n)).read_bytes() for n in _numbers(directory) if n >= number), unwritten]:
         for record in _records(data):
             match record:
@@ -145,11 +148,13 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
                     loaded.setdefault(path, (size, mtime))
                 case ["moved", bytes(path)] if not is_below(path, named):
                     moved.add(path)
+                case ["incomplete"]:
+                    is_incomplete = True
                 case ["named", bytes(path)]:
                     named.add(path)
                 case ["read", dict(fields)] if not is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
                     read.setdefault(e.path, e)
-    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded, named, moved)
+    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed, digests, loaded, named, moved, is_incomplete)
 
 
 def forget_reads(directory: Path, large: Container[tuple[int, int]]) -> None:

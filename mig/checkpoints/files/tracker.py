@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import itertools
 import os
 import re
 import stat
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from mig.checkpoints.files.accesses import Writer
@@ -95,7 +97,8 @@ class Tracker:
                 reply = do(q)
                 if q.uid or is_root:
                     answer = reply.reply if isinstance(reply, Deferred) else reply
-                    note(o, q, node, answer if isinstance(answer, bytes) else b"")
+                    with self._unless_too_long(reads=op in (p.OPEN, p.READLINK)):
+                        note(o, q, node, answer if isinstance(answer, bytes) else b"")
                 return reply
 
             return tracked
@@ -117,10 +120,23 @@ class Tracker:
 
         def looked_up(q: Request) -> bytes | int | Deferred:
             if self.removed.paths and (q.uid or is_root):
-                self.removed.looked_up(self._child(o, q.node, p.name_at(q.body, 0)))
+                with self._unless_too_long(reads=False):
+                    self.removed.looked_up(self._child(o, q.node, p.name_at(q.body, 0)))
             return lookup(q)
 
         return table | {op: then(op, note) for op, note in notes.items()} | {p.WRITE: written, p.LOOKUP: looked_up}
+
+    @contextlib.contextmanager
+    def _unless_too_long(self, *, reads: bool) -> Iterator[None]:
+        """Let a request succeed although the kernel does not tell its path.  If it ``reads`` the file, no restart can verify that."""
+        try:
+            yield
+        except OSError as e:
+            if e.errno != errno.ENAMETOOLONG:
+                raise
+            if reads and self.log.on and () not in self._read:
+                self._read.add(())
+                self.log.add("incomplete")
 
     def _hashed(self, e: Entry, whole: bytes) -> None:
         if self.log.on:

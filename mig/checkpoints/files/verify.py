@@ -98,6 +98,8 @@ class Inputs:
                     verdict.changed.append(f"{e.name} {_UNCERTAIN}")
                 elif e.is_sampled(fd):
                     verdict.sampled.append(e.name)
+        if self._since.is_incomplete:
+            verdict.changed.append("it has read a file whose path is longer than 4095 bytes, and which cannot be compared")
         for path, inode in self._mount_points.items():
             with self._found(path) as fd:
                 if fd < 0 or os.stat(fd).st_ino != inode:
