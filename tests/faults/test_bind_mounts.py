@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
+from tests.support.faults.helpers import kill
 from tests.support.faults.script_job import Script
 
 pytestmark = pytest.mark.thorough
@@ -57,3 +59,35 @@ def test_it_does_not_restart_in_the_bare_mount_point(lab: LabUnderTest) -> None:
         job.go("a")
         assert (r := job.recover()).returncode == 0, r
         assert job.result() == "f\n"
+
+
+def test_other_missing_mounts_are_named(lab: LabUnderTest) -> None:
+    """A new tmpfs is empty.  A mount on which the job has nothing open only causes a warning."""
+    text = "step mount; echo a > out/log; cd ram; step a; : > $D/result; : > $D/done\n"
+    job = Script(lab, "mounts", text, "-N", "n2", setup="mkdir ram out")
+    job.sh("mount -t tmpfs none ram && mount -t tmpfs none out", 0)
+    job.go("mount")
+    job.at("a")
+    job.save()
+    job.sh("umount -l ram out && mount -t tmpfs none ram", 0)
+    job.kill_host()
+    events = lab.wait_for(lambda: [e for e in lab.events("n1", pid=job.pid) if e.get("outcome") in ("lost", "stored")], "the restart")
+    assert events[0]["outcome"] == "lost" and re.search(f"{job.directory}/ram .*mount it again", job.stopped("lost", "lost"))
+    job.go("a")
+    assert (r := job.recover("--force")).returncode == 0 and f"{job.directory}/out " in r.stderr, r
+    assert job.result() == ""
+    job.sh("umount -l ram", 0)
+
+
+@pytest.mark.long
+def test_the_warning_of_a_restart_outlasts_a_recovery_from_the_same_checkpoint(lab: LabUnderTest) -> None:
+    with saved(lab, "warned", "cat work/f", "true") as job:
+        job.sh("umount -l work", 0)
+        job.kill_host()
+        lab.wait_for(lambda: lab.events("n1", kind="recover", outcome="stored", pid=job.pid), "it is restarted")
+        job.sh("mount --bind --make-private disk work", 0)
+        kill(lab, "n1", "mig.agent.main")
+        job.go("a")
+        job.result()
+        lab.wait_for(lambda: not lab.alive("n1", job.pid), "it ends")
+        assert f"{job.directory}/work no longer had" in lab.path("n1", f"{job.directory}/mosrun-{job.pid}.out").read_text()

@@ -31,6 +31,7 @@ from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import KEPT, About, CheckpointDir, Damaged, State
+from mig.checkpoints.files import findings
 from mig.checkpoints.receive import CheckpointReceiver
 from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
@@ -366,8 +367,9 @@ class Checkpoints:
             doubts.append(describe_freed_locks("it was resumed after its processes at home had ended"))
         for doubt in doubts:
             await g.event("recover", "warning", reason=doubt)
-        state.warnings += doubts
+        findings.add_warnings(old, doubts)
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
+        state.warnings += findings.add_warnings(old, self.files.doubts)
         self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
         about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot
         self.every, self._opened = about.every, True

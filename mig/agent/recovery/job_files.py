@@ -13,7 +13,7 @@ from mig import timeouts
 from mig.agent.resources.fileserver_link import WHO_KILLED, FileServerLink
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses, other_jobs, outdated, removed, scratch
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, findings, other_jobs, outdated, removed, scratch
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry
 from mig.checkpoints.files.verify import Inputs
@@ -136,30 +136,41 @@ class JobFiles:
         self._offsets[number] = self._resources.files, self._shared_offsets()
         paths = [e.path for e in entries if e.use & USED]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
-        gone += await asyncio.to_thread(lambda: [path for path in self._left if not os.path.lexists(path)])
-        gone += [path.rstrip(b"/") for path in self._scanner.vanished]
+        gone += await asyncio.to_thread(lambda: self.removed)
         self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
+
+    @property
+    def removed(self) -> list[bytes]:
+        """The temporary paths that :meth:`check` has found missing after a boot. Blocks."""
+        return [path for path in self._left if not os.path.lexists(path)] + [path.rstrip(b"/") for path in self._scanner.vanished]
 
     def check(
         self, kept: CheckpointDir, number: int, state: State, *, unwritten: bytes = b"", booted: bool = False, force: bool = False
     ) -> None:
         """After the undo, restore /tmp if home has ``booted``, and verify the job's inputs. Raises :class:`CannotMove`. Blocks."""
         user, root, lost = user_of(kept), kept.about().root, []
-        view = self._resources.view
+        view, left, vanished = self._resources.view, set[bytes](), set[bytes]()
         if booted and not root and view is None:
             entries = [Entry.from_map(m) for m in state.files or ()]
-            self._reverted, self._left = outdated.after_boot(kept, number, state.taken, entries)
-            self._left |= other_jobs.left_to_others(kept, number, entries)
-            lost = scratch.restore([e for e in entries if e.path not in self._left], Copies(kept.directory / COPIES), user)
+            self._reverted, left = outdated.after_boot(kept, number, state.taken, entries)
+            findings.add_warnings(kept, self._reverted_warning())
+            left |= other_jobs.left_to_others(kept, number, entries)
+            lost = scratch.restore([e for e in entries if e.path not in left], Copies(kept.directory / COPIES), user)
+            other_jobs.note_restored(kept, entries)
             lost += scratch.split_links(entries, accesses.since(kept.directory / ACCESSES, number).changed, user)
-            self._scanner.vanished = outdated.vanished(kept, number, state.taken)
+            vanished = outdated.vanished(kept, number, state.taken)
             progress.record_recreated(str(kept.undo), scratch.inode_numbers(entries, user))
+        found = findings.add_paths(kept, state.taken, left, vanished)
+        self._left.update(found.left)
+        self._scanner.vanished = self._scanner.vanished.union(found.vanished)
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large
-        if reasons := verdict.fatal + ([] if force else lost + verdict.changed):
+        unmounted = [f"{point} no longer has what was mounted there at the checkpoint" for point in verdict.unmounted]
+        if verdict.fatal or (not force and (unmounted or lost or verdict.changed)):
+            reasons = unmounted + verdict.fatal + ([] if force else lost + verdict.changed)
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
-            hint = f"put them back as they were, then: mosctl recover {kept.name}"
+            hint = f"{'mount it again' if unmounted else 'put them back as they were'}, then: mosctl recover {kept.name}"
             hint += "" if verdict.fatal else f"; or resume with them as they are now: mosctl recover --force {kept.name}"
             raise CannotMove("files that it uses are not as they were at its checkpoint", reasons=reasons[:_NAMED] + more, hint=hint)
 
@@ -178,11 +189,9 @@ class JobFiles:
     @property
     def doubts(self) -> list[str]:
         """The warnings about inputs that :meth:`check` has accepted."""
-        found = []
-        if names := sorted(path.decode(errors="replace") for path in self._reverted):
-            more = f" and {len(names) - _NAMED} more" if names[_NAMED:] else ""
-            what = f"{', '.join(names[:_NAMED])}{more}, which others had changed or deleted before the boot,"
-            found.append(f"{what} came back as of its checkpoint; check its results")
+        found = self._reverted_warning()
+        if self._inputs is not None and (points := self._inputs.verdict.unmounted_idle):
+            found.append(f"{', '.join(points)} no longer had what was mounted there at its checkpoint; check its results")
         if self._inputs is not None and (sampled := self._inputs.verdict.sampled):
             found.append(f"{', '.join(sampled)} was compared only by size, time and samples; if it has changed, rerun the job")
         if self._inputs is not None and (upgraded := self._inputs.verdict.upgraded):
@@ -191,6 +200,12 @@ class JobFiles:
         if self._inputs is not None and (relisted := self._inputs.verdict.relisted):
             found.append(f"it was listing {', '.join(relisted)}, and may get some names there twice; check its results")
         return found
+
+    def _reverted_warning(self) -> list[str]:
+        names = sorted(path.decode(errors="replace") for path in self._reverted)
+        more = f" and {len(names) - _NAMED} more" if names[_NAMED:] else ""
+        what = f"{', '.join(names[:_NAMED])}{more}, which others had changed or deleted,"
+        return [f"{what} came back as of its checkpoint; check its results"] if names else []
 
     async def are_unchanged(self) -> bool:
         """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node."""

@@ -30,6 +30,7 @@ from mig.agent.stall_reason import Cause
 from mig.agent.termination.exit_report import ExitReport
 from mig.checkpoints import CUT_OFF, exclusion
 from mig.checkpoints.disk import ENDED, CheckpointDir, Damaged
+from mig.checkpoints.files import findings
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as guard_state
@@ -272,7 +273,7 @@ class Supervisor:
         if max(self._connected_at, self._resources.network.last_contact()) > point.taken:
             repeats = "it was connected to the network or a service after its checkpoint, and may have repeated its requests or lost input"
             text += f"; {repeats}"
-            self._exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
+            self._warn(f"it was restarted; {repeats}")
         await g.event("recover", "stored", reason=text, total_ms=round((time.monotonic() - began) * 1e3, 1), **{"from": where})
         await g.watchers.changed()
 
@@ -280,9 +281,15 @@ class Supervisor:
         old = self._checkpoints.files.old
         text = f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
         for doubt in self._checkpoints.files.doubts:
-            self._exit_report.warn(doubt, unreliable=False)
+            self._warn(doubt)
             text += f"; {doubt}"
         return text
+
+    def _warn(self, text: str) -> None:
+        """Add a warning for the job's exit that also outlasts a recovery from the same checkpoint."""
+        self._exit_report.warn(text, unreliable=False)
+        with self._guest.reporting_errors():
+            findings.add_warnings(self._checkpoints.kept, [text])
 
     async def _store(self, fenced_at: float) -> RestartPoint:
         """Make a stored guest of the last checkpoint, and return no earlier than ``fenced_at``, when the old copy's lease has expired.

@@ -8,8 +8,9 @@ Beside a job's checkpoints::
     copies/DIGEST   contents of files that its checkpoints list
     outdated        which of them others have changed since (:mod:`mig.checkpoints.files.outdated`)
     appeared        the names that have been added beside them since
+    findings        what its restarts have found (:mod:`mig.checkpoints.files.findings`)
 
 The list itself, the *manifest*, is part of each checkpoint's state.
 """
 
-ACCESSES, APPEARED, COPIES, OUTDATED = "accesses", "appeared", "copies", "outdated"
+ACCESSES, APPEARED, COPIES, FINDINGS, OUTDATED = "accesses", "appeared", "copies", "findings", "outdated"

@@ -24,7 +24,7 @@ LISTING = 16
 OFFSETS = 32
 """The ``use`` of an entry for the offsets of the names in an open directory (:mod:`mig.checkpoints.files.dir_offsets`)."""
 MOUNT = 64
-"""The ``use`` of an entry for the root of a bind mount (:mod:`mig.checkpoints.files.mount_points`)."""
+"""The ``use`` of an entry for the root of a mount (:mod:`mig.checkpoints.files.mount_points`)."""
 SMALL = 4 << 20
 """Bytes up to which every file is hashed at once.  A larger one has only samples until it is copied, or hashed in the background."""
 _CHUNK, _SAMPLE = 1 << 20, 64 << 10

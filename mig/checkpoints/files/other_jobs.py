@@ -12,10 +12,13 @@ import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from mig import paths
 from mig.checkpoints import disk
 from mig.checkpoints.files import ACCESSES, accesses
 from mig.checkpoints.files.entry import USED, Entry
+from mig.homefs.undo import files
 from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.homefs.undo.writer.generation import directory_of, numbers_in
 from mig.kernel import pidfd
 
@@ -36,6 +39,24 @@ def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Ent
                     claimed.add(e.path)
             claimed.update(changed(str(other.undo)))
     return {path for path in near if accesses.is_below(path, claimed)}
+
+
+def note_restored(kept: disk.CheckpointDir, manifest: Sequence[Entry]) -> None:
+    """Record for the rest of this boot which of the job's temporary files exist again.  Raises ``OSError``."""
+    if there := [e.path for e in manifest if e.ino and is_volatile(e.path) and os.path.lexists(e.path)]:
+        (own := _restored_by(kept)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        files.write_atomically(own, b"\0".join(there))
+
+
+def restored(kept: disk.CheckpointDir) -> set[bytes]:
+    """Return the paths that the user's other jobs have restored since the boot.  One that is missing again was deleted on purpose."""
+    own = _restored_by(kept)
+    return {path for other in own.parent.glob("*.paths") if other != own for path in other.read_bytes().split(b"\0")}
+
+
+def _restored_by(kept: disk.CheckpointDir) -> Path:
+    about = kept.about()
+    return paths.RUN / f"restored-{about.uid}-{pidfd.boot_id()[:8]}" / f"{about.began}.paths"  # a recovery changes the job's name
 
 
 def changed(undo: str, since: int = 0) -> Iterator[bytes]:

@@ -88,7 +88,8 @@ def after_boot(kept: CheckpointDir, number: int, taken: float, manifest: Sequenc
 
     A directory that it has used comes back whole, because a script may have removed it in the shutdown.
     """
-    paths = {path for path in _read(kept, OUTDATED).get(taken, ()) if not os.path.lexists(path)}
+    paths = (other_jobs.restored(kept) & {e.path for e in manifest}).union(_read(kept, OUTDATED).get(taken, ()))
+    paths = {path for path in paths if not os.path.lexists(path)}
     used = {e.path for e in manifest if e.use} | {e.path for e in accesses.since(kept.directory / ACCESSES, number).read}
     needed = set[bytes]()
     for path in used & paths:

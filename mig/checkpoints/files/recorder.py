@@ -154,7 +154,7 @@ class Recorder:
             self._tracker.hasher.wait(_HASHING_S)
         offsets = list(self._directory_offsets(copies)) if self._is_frozen else []
         self._is_frozen = False
-        points = [e for mount in self._server.mounts() for e in mount_points.record(mount.nodes) if not self._tracker.root]
+        points = [e for mount in self._server.mounts() for e in mount_points.record(mount.nodes, self._tracker.root)]
         return sorted([*entries.values(), *uncovered, *offsets, *points], key=lambda e: e.path)
 
     def _directory_offsets(self, copies: Copies) -> Iterator[Entry]:

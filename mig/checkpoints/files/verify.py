@@ -20,6 +20,8 @@ from mig.criu.opened_paths import opened
 from mig.homefs.guest import CHANGES, WRITES
 from mig.homefs.undo.rollback.rights import User, acting_as, reading
 from mig.kernel import syscalls
+from mig.os_errors import shortage
+from mig.sandbox import mount_table
 
 _OF_THE_CELL = ("/proc/", "/sys/", "/dev/", "/.cell/")
 _GONE, _CHANGED = "is not there any more", "was changed or replaced after the checkpoint"
@@ -34,6 +36,10 @@ class Verdict:
     """Problems that make a restore impossible."""
     changed: list[str] = field(default_factory=list)
     """Changed inputs: the job can be restored, but might then work on two versions of a file."""
+    unmounted: list[str] = field(default_factory=list)
+    """Mount points that no longer have the mount on which the job holds a path."""
+    unmounted_idle: list[str] = field(default_factory=list, compare=False)
+    """The same for mounts that the job has used, but on which it holds nothing."""
     sampled: list[str] = field(default_factory=list)
     """Large files in a guard's replica or on a tmpfs that could be compared only by size, mtime and samples."""
     upgraded: list[str] = field(default_factory=list, compare=False)
@@ -66,7 +72,7 @@ class Inputs:
             path: needs for path, needs in opened(img)
             if needs != CHANGES and (path.startswith("/dev/shm/") or not f"{path}/".startswith(_OF_THE_CELL))
         }  # fmt: skip
-        self._mount_points = {} if root or view != "/" else mount_points.needed(entries, self._open)
+        self._mount_points = {} if root else mount_points.recorded(entries)
         files = images.list_files(img)
         self._offsets = sorted({(os.path.normpath(f.name), f.pos) for f in files if f.pos})
         self._listings = [e for e in entries if e.use == OFFSETS]
@@ -100,10 +106,10 @@ class Inputs:
                     verdict.sampled.append(e.name)
         if self._since.is_incomplete:
             verdict.changed.append("it has read a file whose path is longer than 4095 bytes, and which cannot be compared")
-        for path, inode in self._mount_points.items():
-            with self._found(path) as fd:
-                if fd < 0 or os.stat(fd).st_ino != inode:
-                    verdict.changed.append(f"{path} is not the directory that was mounted there at the checkpoint")
+        for point, e in self._mount_points.items():
+            is_held = any(mount_table.is_below(path, point) for path in self._open)
+            if (is_held or e.links) and not self._is_mounted(point, e):
+                (verdict.unmounted if is_held else verdict.unmounted_idle).append(point)
         for path, offset in self._offsets:
             self._check_listing(path, offset, verdict)
         for library, version in self._since.loaded.items():
@@ -119,6 +125,15 @@ class Inputs:
         """Return whether :meth:`check` would give the same verdict now.  Fast if no file was touched."""
         before = self.verdict
         return self._versions().items() <= self._seen.items() or self.check() == before
+
+    def _is_mounted(self, point: str, e: Entry) -> bool:
+        try:
+            with self._found(f"{point}/.") as fd, self._found(os.path.dirname(point)) as parent, acting_as(self._user):  # "." for autofs
+                return min(fd, parent) >= 0 and reading(lambda: mount_points.is_mounted(e, fd, parent))
+        except OSError as error:  # its server is gone
+            if shortage(error):
+                raise
+            return False
 
     def _check_listing(self, path: str, offset: int, verdict: Verdict) -> None:
         """Add ``path`` to the verdict if it is a directory in which ``offset`` has changed its meaning."""

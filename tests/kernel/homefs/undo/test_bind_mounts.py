@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
+from mig.checkpoints.files import mount_points
+from mig.checkpoints.files.entry import Entry
 from tests.support.kernel.homefs_host import Home, Host, home, host
 from tests.support.kernel.undo_log import log_directory
 from tests.support.kernel.undo_picture import picture
@@ -51,3 +55,16 @@ def test_nothing_is_undone_if_the_mount_has_changed(home: Home, host: Host, log_
     left = picture(f"{home.here}/disk")
     assert f"{home.here}/rw" in str((undone := home.ask("undo", to=0)).get("conflicts")), undone
     assert picture(f"{home.here}/disk") == left
+
+
+def test_a_checkpoint_lists_the_mounts_in_a_chroot(home: Home, tmp_path: Path) -> None:
+    chroot = Home(here=home.here, more=["--root", home.here])
+    try:
+        chroot.ask("track files", directory=str(tmp_path), number=1)
+        host = chroot.host()
+        host.here = host.root
+        host.run("open('small/file', 'w').close()")
+        manifest = map(Entry.from_map, chroot.ask("list files", directory=str(tmp_path))["files"])
+        assert list(mount_points.recorded(manifest)) == ["/small"]
+    finally:
+        chroot.end()
