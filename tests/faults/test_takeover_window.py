@@ -84,3 +84,16 @@ def test_a_guard_that_falls_silent_during_a_failback_may_still_run_the_job(lab: 
     job.let_end()
     lab.wait_for(lambda: not lab.alive(HOME, mosctl) and not lab.ask(GUARD, "checkpoints")["checkpoints"], "it ends")
     assert said != "goes on"
+
+
+@pytest.mark.long
+def test_a_job_whose_results_are_set_apart_does_not_seem_to_have_succeeded(lab: LabUnderTest) -> None:
+    job = Guarded(lab, "set-apart", "-h")
+    lab.cut(HOME)
+    lab.wait_for(job.taken_over, "its guard resumes it")
+    lab.path(GUARD, f"/var/lib/mig/guards/{job.name}/files/tree{job.directory}/both").write_text("at the guard")
+    lab.path(HOME, f"{job.directory}/both").write_text("at home")
+    lab.heal(HOME)
+    job.let_end_there()
+    lab.wait_for(lambda: job.over and not checkpoints(lab) and not lab.ask(GUARD, "checkpoints")["checkpoints"], "its results are at home")
+    assert job.result is not None and job.result.returncode == 74 and ".apart" in job.result.stderr, job.result

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import sys
 from typing import Any
 from weakref import WeakValueDictionary
 
 from mig.checkpoints import disk
 from mig.checkpoints.disk import ENDED, About, CheckpointDir, Damaged
+from mig.checkpoints.files import findings
 from mig.errors import MigError
 from mig.guard import state
 from mig.guard.client import SILENT, ask
@@ -23,6 +25,7 @@ from omdiscd.events import Events
 log = logging.getLogger(__name__)
 
 _POLL_S = 5.0
+_NOT_ROLLED_BACK = "its files here differ from the checkpoint from which its guard resumed it"
 
 
 class ResultFetcher:
@@ -70,13 +73,17 @@ class ResultFetcher:
             return
         if kept.elsewhere != "put back" and answer.mark is not None and answer.mark >= 0:
             report = await self._run_helper(kept, "--to", str(answer.mark))
+            if report.get("error"):  # its results need the files as they were, so they wait
+                self._report_failure(about, "its files here cannot be rolled back yet; that is retried", report)
+                return
+            if report["conflicts"]:
+                self._report_failure(about, _NOT_ROLLED_BACK, report)
+                await asyncio.to_thread(findings.add_warnings, kept, [_NOT_ROLLED_BACK])
             kept.record_takeover("put back")
-            if report.get("conflicts") or report.get("error"):
-                self._report_failure(about, "its files here differ from the checkpoint from which its guard resumed it", report)
             for doubt in report.get("doubts", ()):
                 self.events.add("recover", pid=about.pid, comm=about.comm, outcome="warning", reason=doubt)
-        if answer.ended is None and answer.lacks:
-            await self._run_helper(kept, "--supply")
+        if answer.ended is None and answer.lacks and (report := await self._run_helper(kept, "--supply")).get("error"):
+            self._report_failure(about, f"the files that it waits for cannot be sent to {guard.name}", report)
         if answer.ended is not None:
             await self._fetch(kept, about, g, answer.ended)
 
@@ -89,7 +96,11 @@ class ResultFetcher:
         conflicts, out = list(report["conflicts"]), report["output"]
         why = f"it has ended on {name}, its guard, and its files have come home"
         why += f"; its output since the failover is in {out}" if out else ""
-        why += f"; others have changed {', '.join(conflicts[:5])}, too: its own version is in {report['apart']}" if conflicts else ""
+        apart = f"others have changed {', '.join(conflicts[:5])}, too, or home denies that: its own version is in {report['apart']}"
+        why += f"; {apart}" if conflicts else ""
+        warnings = await asyncio.to_thread(findings.add_warnings, kept, [apart] if conflicts else [])  # its agent prints them
+        if not status and (conflicts or _NOT_ROLLED_BACK in warnings):
+            status = os.EX_IOERR << 8
         self.events.add("guard", pid=about.pid, comm=about.comm, outcome="came home", status=status, reason=why, conflicts=conflicts)
         state.note_over(g)
         if pidfd.still(ProcessId(about.pid, about.start, about.boot)):

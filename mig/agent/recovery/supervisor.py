@@ -8,7 +8,7 @@ import logging
 import signal
 import time
 
-from mig import faults, systemd
+from mig import faults, job_stderr, systemd
 from mig.agent import cgroups
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -355,6 +355,8 @@ class Supervisor:
         kept.record_takeover("taken")
         while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
             await asyncio.sleep(RENEWED_S)
+        with g.reporting_errors():
+            job_stderr.warn(g.pid, g.name, findings.read(kept).warnings)
         await asyncio.to_thread(kept.forget)
         await self._deputy.end(int(note.removeprefix(ENDED)))
         g.post(lc.Finished())

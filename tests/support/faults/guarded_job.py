@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 from tests.cluster.conftest import LabUnderTest
@@ -28,7 +29,9 @@ class Guarded(Surviving):
     def let_end_there(self) -> None:
         """As :meth:`let_end`, at the guard."""
         tree = self.lab.path(GUARD, f"/var/lib/mig/guards/{self.name}/files/tree")
-        (tree / f"{self.directory}.end".lstrip("/")).touch()
+        (fresh := tree.parent / "end").touch()
+        os.chown(fresh, 1000, 1000)  # a file of root's could not come home
+        fresh.rename(tree / f"{self.directory}.end".lstrip("/"))
 
     def taken_over(self) -> bool:
         """By its guard; never do two copies run."""
