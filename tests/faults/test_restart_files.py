@@ -115,6 +115,7 @@ def test_a_boot_empties_tmp(own_lab: Callable[..., LabUnderTest], power_fails: b
     else:
         restart_home(lab)
     assert lab.wait_for(lambda: lab.events(HOME, kind="recover"), "it is restarted")[0]["outcome"] == "stored"
+    assert "mounted" not in lab.events(HOME, kind="recover")[0]["reason"]
     assert lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived"), "it runs")[0]["to"] == "n3"
     job.go("b")
     assert job.result() == "before after closed more new shm moved later 750 link newer open sub\n"
