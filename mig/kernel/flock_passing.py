@@ -37,12 +37,6 @@ def pass_flock(old: int, new: int, kind: int) -> bool:
         return bool(_libc.flock(new, operation) == 0)
 
 
-def is_flocked(fd: int) -> bool:
-    """Return whether the file of ``fd``, a new description, has a flock. No call tests that, so this holds one for a microsecond."""
-    with _undisturbed():
-        return bool(_libc.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB) or _libc.flock(fd, fcntl.LOCK_UN))
-
-
 @contextlib.contextmanager
 def held_off(fds: Collection[int], pid: int | str = "self") -> Iterator[None]:
     """Keep all threads that wait for a flock on the files of these descriptors of ``pid`` in a ptrace stop during the block.

@@ -78,6 +78,12 @@ class Stat(NamedTuple):
     pending: int
     blocked: int
     processor: int
+    cminflt: int
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether the task has not called exec since its fork (PF_FORKNOEXEC)."""
+        return bool(self.flags & 0x00000040)
 
     @property
     def is_kernel_thread(self) -> bool:
@@ -90,7 +96,7 @@ class Stat(NamedTuple):
         return bool(self.flags & 0x00000004)
 
 
-_STAT_NUMBERS = itemgetter(*(field - 3 for field in (4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 17, 19, 20, 22, 23, 24, 31, 32, 39)))
+_STAT_NUMBERS = itemgetter(*(field - 3 for field in (4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 17, 19, 20, 22, 23, 24, 31, 32, 39, 11)))
 """Selects the fields of :class:`Stat` from ``ppid`` on, by their numbers in proc_pid_stat(5)."""
 
 

@@ -2,26 +2,22 @@
 
 The kernel does not show which mapping holds a lock. So each flock or OFD lock on a mapped file counts, unless the tree has its descriptor.
 It causes a refusal if it is probably the tree's, and else a warning.
+
+Only taking a flock tests for one, and that could make another's non-blocking request fail. So the locks are read from /proc/locks.
 """
 
 from __future__ import annotations
 
 import contextlib
-import enum
 import os
 import re
-import stat
-import time
 from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from mig.errors import MigError
-from mig.homefs.client.prefetch import is_homes
 from mig.homefs.special.code_files import is_code
-from mig.kernel import filelocks, libc, openers, process_scan, procfs
-from mig.kernel import syscalls as sc
-from mig.kernel.flock_passing import is_flocked
+from mig.kernel import filelocks, libc, process_scan, procfs
 
 _JVM_COUNTERS = b"/hsperfdata_"
 """The JVM locks its file there in this way, only to detect a JVM with the same PID in another container."""
@@ -29,8 +25,8 @@ _MAPPING = re.compile(rb"^0*(\w+)-0*(\w+) \S+ \w+ (\w+:\w+) (\d+) +(/.*)", re.M)
 _NEVER_LOCKED = (b"/dev/zero", b"/SYSV", b"/memfd:CRIUMFD")
 """Anonymous shared memory, and the code that CRIU maps during the dump."""
 _INITIAL_PID_NAMESPACE = 0xEFFFFFFC
-_PROBE_PAUSES_S = (0.001, 0.004)
-"""Seconds before each repetition of a probe that finds a flock, which may be the probe of another move."""
+_NEVER_FLOCKED = re.compile(r"^/dev/shm/(.*/)?sem\.|/objects/(pack|info)/|/(vader|sm)_segment\.|/pmix_dstor_")
+"""Files that are mapped and closed as a matter of routine: semaphores, git's objects, and Open MPI's segments."""
 _LOCK = re.compile(r": (FLOCK|OFDLCK) +\S+ +(\S+) +(\S+) (\S+) (.*)")
 _SEARCHES = 5
 """Number of searches for a lock's descriptor. Each may miss that of a running process, which unlocks and locks meanwhile."""
@@ -46,19 +42,21 @@ class _Lock(NamedTuple):
     extent: str
 
 
-class _Found(enum.Enum):
-    """The result of probing a file for locks."""
-
-    NOTHING = enum.auto()
-    FLOCK = enum.auto()
-    UNKNOWN = enum.auto()
-
-
 class _File(NamedTuple):
-    """A mapped file. ``link`` is one of its entries in /proc/PID/map_files."""
+    """A mapped file. ``links`` has one of its entries in /proc/PID/map_files for each process that maps it."""
 
     path: str
-    link: str
+    links: dict[int, str]
+
+
+def warm_up(pids: Collection[int], *, at_home: bool) -> None:
+    """Keep a check that follows at once from waiting. Blocking.
+
+    Reading /proc/locks waits for an RCU grace period (10 to 30 ms), unless another read has ended within the last one or two.
+    """
+    if at_home or any(f.path.endswith(" (deleted)") for f in _mapped(pids).values()):
+        with open("/proc/locks", "rb", buffering=0) as file:
+            file.read(1)
 
 
 def check_at_home(pids: Collection[int]) -> list[str]:
@@ -89,52 +87,51 @@ def _prefix(device: int) -> str:
 
 
 def _check_local(pids: Collection[int], mapped: dict[str, _File]) -> list[str]:
-    """Check the locks that this kernel keeps.
-
-    Reading /proc/locks waits for an RCU grace period, which probes can save. But a probe could make another's non-blocking flock fail. So
-    data files are probed only in a container, where /proc/locks omits a flock whose taker has exited or is outside.
-    """
-    is_container, programs = os.stat("/proc/self/ns/pid").st_ino != _INITIAL_PID_NAMESPACE, set(map(procfs.program, pids))
-    found = {key: _probe(f.link) if is_container or not _is_data(f.path, programs) else _Found.UNKNOWN for key, f in mapped.items()}
-    for pause_s in _PROBE_PAUSES_S:
-        if flocked := [key for key in found if found[key] is _Found.FLOCK]:
-            time.sleep(pause_s)
-            found |= {key: _probe(mapped[key].link) for key in flocked}
-    if not (files := {key for key in found if found[key] is not _Found.NOTHING}):
+    """Check the locks that this kernel keeps."""
+    if not mapped:
         return []
-    listed = Counter(lock for lock in _read("/proc/locks") if lock.file in files)
+    listed = Counter(lock for lock in _read("/proc/locks") if lock.file in mapped)
     left = _without_descriptor(listed, pids)
     if left and (kept := _probably_own(listed, left, pids)):
         raise _refusal(mapped[kept.file].path)
-    unsure = {lock.file for lock in left}
-    if hidden := {key for key in files if found[key] is _Found.FLOCK} - {lock.file for lock in listed if lock.kind == "FLOCK"}:
-        own = {libc.identity(f"/proc/{pid}/fd/{fd}") for pid in pids for fd, locks in filelocks.locked(pid) if "FLOCK" in locks}
-        unsure |= {key for key in hidden if libc.identity(mapped[key].link) not in own}
+    doubts = {lock.file: "which has a lock that may be another process's" for lock in left}
+    if os.stat("/proc/self/ns/pid").st_ino != _INITIAL_PID_NAMESPACE:
+        doubts = dict.fromkeys(_may_have_hidden_flock(pids, mapped), "on which this container could hide a flock") | doubts
     risk = "if its mapping holds that lock, it no longer does after a move or a restart from a checkpoint"
-    return [f"it maps {mapped[key].path}, which has a lock that may be another process's; {risk}" for key in sorted(unsure)]
+    return [f"it maps {mapped[key].path}, {doubt}; {risk}" for key, doubt in sorted(doubts.items())]
+
+
+def _may_have_hidden_flock(pids: Collection[int], mapped: dict[str, _File]) -> list[str]:
+    """Return the data files that are mapped without a descriptor by a process that has outlived a relative.
+
+    In a container, /proc/locks omits a flock whose taker has exited.
+    """
+    programs, survivors = set(map(procfs.program, pids)), set(filter(_has_outlived_relative, pids))
+    links = {(key, link) for key, f in mapped.items() for pid, link in f.links.items() if pid in survivors and _is_data(f.path, programs)}
+    paths = {mapped[key].path for key, _ in links}
+    targets = procfs.targets(pids) if links else {}
+    opened = {_open_file(f"/proc/{procfs.live_thread(p)}/fd/{fd}") for p, its in targets.items() for fd in its if its[fd] in paths}
+    return [key for key, link in links if _open_file(link) not in {None, *opened}]
+
+
+def _has_outlived_relative(pid: int) -> bool:
+    """Return whether the process has waited for a child, as for flock(1), or is an orphaned fork, as a daemon is."""
+    with contextlib.suppress(ProcessLookupError):
+        stat = procfs.stat(pid)
+        return stat.cminflt > 0 or (stat.is_fork and procfs.inner(stat.ppid) == 1)
+    return False
 
 
 def _is_data(path: str, programs: Collection[str | None]) -> bool:
-    """Return whether other processes may well open and lock the mapped file ``path``."""
-    name = os.path.basename(path)
-    return is_homes(path) and not (name.endswith(" (deleted)") or name in programs or is_code(os.fsencode(name), ()))
+    name = os.path.basename(path).removesuffix(" (deleted)")
+    return not (name in programs or is_code(os.fsencode(name), ()) or _NEVER_FLOCKED.search(path))
 
 
-def _probe(link: str) -> _Found:
-    try:
-        if not stat.S_ISREG(os.stat(link).st_mode):  # opening a device may have effects
-            return _Found.UNKNOWN
-        fd = os.open(link, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        try:
-            if openers.filesystem(fd) in openers.REMOTE:  # the lock would last for a round trip
-                return _Found.UNKNOWN
-            if is_flocked(fd):
-                return _Found.FLOCK
-            return _Found.NOTHING if sc.ofd_lock(fd, sc.F_OFD_GETLK, sc.F_WRLCK, 0, 0)[0] == sc.F_UNLCK else _Found.UNKNOWN
-        finally:
-            os.close(fd)
-    except OSError:
-        return _Found.UNKNOWN
+def _open_file(link: str) -> tuple[tuple[int, int], int] | None:
+    """Return the file behind a link in /proc/PID and its access mode, or None if the process was killed."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return libc.identity(link), os.lstat(link).st_mode & 0o600
+    return None
 
 
 def _probably_own(listed: Counter[_Lock], left: Collection[_Lock], pids: Collection[int]) -> _Lock | None:
@@ -158,16 +155,14 @@ def _refusal(path: str) -> MigError:
 
 def _mapped(pids: Iterable[int]) -> dict[str, _File]:
     """Return the mapped files, by their IDs in /proc/locks."""
-    found: dict[tuple[bytes, bytes], tuple[bytes, int, bytes, bytes]] = {}
+    found: dict[str, _File] = {}
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it was killed
-            for start, end, device, inode, path in _MAPPING.findall(procfs.read(f"/proc/{pid}/maps")):
-                found[device, inode] = path, pid, start, end
-    return {
-        f"{device.decode()}:{inode.decode()}": _File(os.fsdecode(path), f"/proc/{pid}/map_files/{start.decode()}-{end.decode()}")
-        for (device, inode), (path, pid, start, end) in found.items()
-        if _JVM_COUNTERS not in path and not path.startswith(_NEVER_LOCKED)
-    }
+            for start, end, device, inode, path in {m[2:4]: m for m in _MAPPING.findall(procfs.read(f"/proc/{pid}/maps"))}.values():
+                if _JVM_COUNTERS not in path and not path.startswith(_NEVER_LOCKED):
+                    file = found.setdefault(f"{device.decode()}:{inode.decode()}", _File(os.fsdecode(path), {}))
+                    file.links[pid] = f"/proc/{pid}/map_files/{start.decode()}-{end.decode()}"
+    return found
 
 
 def _read(path: str) -> list[_Lock]:

@@ -54,7 +54,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
-from mig.migration import home_locks, workdir
+from mig.migration import home_locks, mapped_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -286,7 +286,11 @@ class SourceBase:
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
-        await all_of(self._look_up_at_destination(), self._warm_up())
+        await all_of(self._look_up_at_destination(), self._warm_up(), self._warm_up_locks())
+        await self._warm_up_locks()  # again, in case the lookups have outlasted its effect
+
+    async def _warm_up_locks(self) -> None:
+        await asyncio.to_thread(mapped_locks.warm_up, self.group.procs(), at_home=self.at_home)
 
     async def _wait_for_writes(self) -> None:
         """Refuse to cut a blocked write short. An evacuated guest risks it for a socket or terminal, which may never drain."""

@@ -104,3 +104,44 @@ def test_a_file_of_another_device_is_no_obstacle(start: Start) -> None:
     mapped_locks.check([pid], file.st_dev + 1, [file.st_ino])
     with pytest.raises(MigError):
         mapped_locks.check([pid], file.st_dev, [file.st_ino])
+
+
+CHECK = """
+import sys
+from mig.migration import mapped_locks
+print(mapped_locks.check_at_home([int(sys.argv[1])]))
+"""
+
+
+def test_the_check_takes_no_lock(start: Start) -> None:
+    """Even a short one could make another's ``flock -n "$0"`` fail. A seccomp filter kills the check at any flock(2)."""
+    forbid = """
+import ctypes, struct
+rules = ctypes.create_string_buffer(struct.pack("HBBI" * 4, 0x20, 0, 0, 0, 0x15, 0, 1, 73, 6, 0, 0, 0x80000000, 6, 0, 0, 0x7FFF0000))
+assert not ctypes.CDLL(None).prctl(22, 2, struct.pack("HP", 4, ctypes.addressof(rules)))
+"""
+    pid = start("keep(new()); keep(new('x.so')); keep(os.memfd_create('m'))")
+    assert subprocess.check_output([sys.executable, "-c", forbid + CHECK, str(pid)]) == b"[]\n"
+
+
+@pytest.mark.parametrize(
+    ("tree", "warns"),
+    [
+        ("fd = new(); os.set_inheritable(fd, True); os.system(f'flock {fd}'); keep(fd)", True),
+        ("keep(flock(new())); parent = os.getpid(); os.fork() and os._exit(0)\nwhile os.getppid() == parent: pass", True),
+        ("keep(new())", False),
+        ("keep(new()); go_on_in_child()", False),
+        ("os.system(':'); keep(os.dup(new())); keep(new('x.so')); keep(new('sem.x'))", False),
+    ],
+)
+def test_a_flock_that_a_container_may_hide_causes_a_warning(tree: str, warns: bool) -> None:
+    guest = f"{PRELUDE}{tree}\nprint(os.getpid(), flush=True); import signal; signal.pause()"
+    init = """
+import subprocess, sys
+guest = subprocess.Popen(["sh", "-c", '"$0" -Sc "$1"; :', sys.executable, sys.argv[1]], stdout=subprocess.PIPE)
+sys.argv[1] = guest.stdout.readline()
+if b"PPid:\\t1\\n" in open(f"/proc/{int(sys.argv[1])}/status", "rb").read(): guest.wait()
+"""
+    command = ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", init + CHECK, guest]
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as where:
+        assert (b"/data" in subprocess.check_output(command, cwd=where)) == warns
