@@ -72,7 +72,7 @@ class DeputyLink:
         self._has_resumed = False
         self._is_stop_ordered = False
         """Whether a stop of the deputy may be our doing. Each reported SIGCONT has ended or cancelled all earlier stop orders."""
-        self._comm = b""
+        self._title = b"", b""
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
@@ -242,11 +242,13 @@ class DeputyLink:
         self._send(link.rename_packet())
         self._send(name)
 
-    def set_comm(self, comm: bytes) -> None:
-        """Give the deputy this command name. Unlike :meth:`rename` it needs no exec, which a root's seccomp filter may forbid."""
-        if comm != self._comm:
-            self._comm = comm
-            self._send(link.comm_packet(comm))
+    def set_title(self, comm: bytes, args: bytes) -> None:
+        """Give the deputy this name and these arguments. Unlike :meth:`rename` it needs no exec, which a seccomp filter may forbid."""
+        if (comm, args) != self._title:
+            self._title = comm, args
+            with contextlib.suppress(ProcessLookupError):
+                has_more = len(args) >= link.MAX_ARGS and b"\0".join(procfs.cmdline(self.deputy.pid)).startswith(args)
+                self._send(link.title_packet(comm, b"" if has_more else args))
 
     def join_group(self, pgid: int) -> None:
         """Move the deputy to a process group, or to a session of its own if ``pgid`` is negative."""

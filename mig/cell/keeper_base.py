@@ -190,7 +190,7 @@ class KeeperBase:
     def _report_error(self, e: BaseException) -> None:
         """Publish an unhandled error as an event of this node."""
         error = failure(f"the keeper of {self.facts.comm} ({self.row.pid}) on {self.node.name} failed", e)
-        about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+        about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.row.comm, "home": self.home.name}
         self._tasks.spawn(self.watchers.event(**about, outcome="failed", error=error.message, reason="; ".join(error.reasons)))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:

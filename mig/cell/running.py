@@ -94,7 +94,7 @@ class RunningKeeper(DestinationKeeper):
             self.older_home.keep(notice)
         await super().tell_agent(m)
         if notice is not None:
-            about = {"t": time.time(), "kind": notice.kind, "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+            about = {"t": time.time(), "kind": notice.kind, "pid": self.row.pid, "comm": self.row.comm, "home": self.home.name}
             await self.watchers.event(**about, outcome="warning", reason=notice.text)
 
     def _on_stderr_closed(self) -> None:
@@ -131,6 +131,7 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self._lease.watch())
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
+        self.children.on_root_name = self._rename
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding, self.proxies.order)
         self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(lasting(self.relatives.run, 1.0))
@@ -292,6 +293,11 @@ class RunningKeeper(DestinationKeeper):
         await self.send_warnings()
         await self.tell_agent(home.RootExit(status=status))
 
+    def _rename(self, comm: str) -> None:
+        if comm != self.row.comm:
+            self.row.comm = comm
+            self._tasks.spawn(self.watchers.changed())
+
     async def _report_survivors(self, m: home.Survivors) -> None:
         if not self.holding:
             self.row.host_pid, self.row.comm = self.guest.pid, m.comm
@@ -421,7 +427,7 @@ class RunningKeeper(DestinationKeeper):
                 reported = failures
                 if failures:
                     why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
-                    about = {"pid": self.facts.pid, "comm": self.facts.comm, "home": self.home.name}
+                    about = {"pid": self.facts.pid, "comm": self.row.comm, "home": self.home.name}
                     await self.watchers.event(t=time.time(), kind="limits", outcome="failed", reason=why, **about)
             await beat(1)
 

@@ -16,7 +16,8 @@
  *                       S run the spawner that comes with the next packet, on the link that comes with the one after
  *                       N take the name and arguments in the next packet      G join process group a (see join_group)
  *                       F fork a successor, answer with F (a = its pid, or -errno), and end as wait status a says
- *                       P cancel the signal at our parent's death      T take the name in data, unless we are a successor
+ *                       P cancel the signal at our parent's death
+ *                       T unless we are a successor, take the name in data (16 bytes), and any arguments after it
  * The layout is mirrored in link.py. */
 
 #include "syscalls.h"
@@ -30,14 +31,18 @@ enum { /* system calls; a sandbox may forbid those for connections and children,
 enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_CLOEXEC = 02000000 };
 enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
 enum { SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
-enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
+enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_MM = 35, PR_SET_MM_MAP = 14, PR_SET_CHILD_SUBREAPER = 36 };
+enum { COMM_BYTES = 16, MAX_ARGS = 32768 };
 enum { WNOHANG = 1, WALL = 0x40000000, ECONNRESET = 104 };
 
 struct pollfd { int fd; short events, revents; };
 struct packet { unsigned char op, pad[3]; int a; L b; int data[32]; };
 struct siginfo { int signo, err, code, rest[29]; }; /* struct signalfd_siginfo, 128 bytes */
 
+struct mm_map { char *code[2], *data[2], *brk[2], *stack, *args[2], *env[2], *auxv; int auxv_size, exe_fd; }; /* struct prctl_mm_map */
+
 static int link_fd;
+static struct mm_map layout;
 
 /* Send a packet to the agent.  Blocks while the link is full; signals stay pending meanwhile, as for any busy process. */
 static void report(int op, int a, L b, const struct siginfo *si)
@@ -123,8 +128,39 @@ static void run_spawner(void)
 	sc(CLOSE, link, 0, 0, 0);
 }
 
+/* Show this name in /proc, and these arguments if there are any.  Unlike the other options of PR_SET_MM, this one needs no capability. */
+static void set_title(const char *comm, const char *args, L size)
+{
+	/* /proc reads arguments only from anonymous memory, and the first page of the bss may be the file's */
+	static char shown[MAX_ARGS + 1] __attribute__((aligned(4096)));
+
+	sc(PRCTL, PR_SET_NAME, (L)comm, 0, 0);
+	if (size <= 0)
+		return;
+	for (L i = 0; i < size; i++)
+		shown[i] = args[i];
+	layout.args[0] = shown, layout.args[1] = shown + size;
+	sc(PRCTL, PR_SET_MM, PR_SET_MM_MAP, (L)&layout, sizeof layout);
+}
+
+/* Note what set_title must keep: above all the environment, by which a deputy is recognized.  There is no heap. */
+static void note_layout(L *sp, char **env)
+{
+	extern char __executable_start[], etext[], end[];
+	char *at;
+
+	layout.env[0] = *env;
+	while (env[1])
+		env++;
+	for (at = *env; *at++;)
+		;
+	layout.env[1] = at, layout.stack = (char *)sp, layout.exe_fd = -1;
+	layout.code[0] = __executable_start, layout.code[1] = etext;
+	layout.data[0] = layout.data[1] = layout.brk[0] = layout.brk[1] = end;
+}
+
 /* The guest's root has exited before its other processes.  Our child takes over the link, under a name that is not the program's. */
-static void hand_over(int status, char **argv, char *end)
+static void hand_over(int status)
 {
 	static const char name[] = "mig-deputy";
 	L child = sc(CLONE, SIGCHLD, 0, 0, 0);
@@ -135,9 +171,7 @@ static void hand_over(int status, char **argv, char *end)
 			finish(status);
 		return;
 	}
-	sc(PRCTL, PR_SET_NAME, (L)name, 0, 0);
-	for (volatile char *at = *argv; at && at < end; at++)
-		*at = at < end - 1 && at - *argv < (L)sizeof name ? name[at - *argv] : 0;
+	set_title(name, name, sizeof name);
 }
 
 static U number(char **p, int base)
@@ -158,7 +192,7 @@ __attribute__((used)) void deputy(L *sp)
 {
 	char **env = (char **)(sp + 1 + *sp + 1), *config = 0;
 	L zero[4] = { 0, 0, 0, 0 };
-	static struct packet order;
+	static struct { unsigned char op; int a; L b; char data[COMM_BYTES + MAX_ARGS + 1]; } order;
 	static struct siginfo si;
 	U drop, is_child = 0, is_successor = 0, unacknowledged = 0; /* SIGCONTs that the agent may not know of yet */
 
@@ -170,6 +204,7 @@ __attribute__((used)) void deputy(L *sp)
 	if (!config)
 		sc(EXIT_GROUP, 2, 0, 0, 0);
 	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
+	note_layout(sp, (char **)(sp + 2 + *sp));
 	for (int timer = 0; timer < 3; timer++) /* interval timers survive execve; the guest has its own */
 		sc(SETITIMER, timer, (L)zero, 0, 0);
 	link_fd = number(&config, 10);
@@ -218,7 +253,7 @@ __attribute__((used)) void deputy(L *sp)
 			else if (order.op == 'N')
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
 			else if (order.op == 'T' && !is_successor)
-				sc(PRCTL, PR_SET_NAME, (L)order.data, 0, 0);
+				set_title(order.data, order.data + COMM_BYTES, size - 16 - COMM_BYTES);
 			else if (order.op == 'P')
 				sc(PRCTL, PR_SET_PDEATHSIG, 0, 0, 0);
 			else if (order.op == 'G')
@@ -226,7 +261,7 @@ __attribute__((used)) void deputy(L *sp)
 			else if (order.op == 'F') {
 				is_child = 0; /* like any guest's deputy, a successor outlives a killed agent until omdiscd reports the loss */
 				is_successor = 1;
-				hand_over(order.a, (char **)(sp + 1), *(char **)(sp + 2 + *sp));
+				hand_over(order.a);
 			} else if (order.op == 'X')
 				finish(order.a);
 		}

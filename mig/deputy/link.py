@@ -24,7 +24,7 @@ HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes
 MAX_PACKET = HEAD.size + 128
 MAX_ARGS = 32768
-"""Bytes of a command line that a child deputy can show."""
+"""Bytes of a command line that a deputy can be told to show."""
 
 SELF_INDUCED = frozenset(
     {
@@ -132,9 +132,12 @@ def name_packet(comm: bytes, args: bytes) -> bytes:
     return b"DEPUTY=0,0,%s\0%s\0" % (comm.partition(b"\0")[0][:15], args[:MAX_ARGS] or comm[:15])
 
 
-def comm_packet(comm: bytes) -> bytes:
-    """Build the request to take this command name and keep the arguments. A successor ignores it."""
-    return HEAD.pack(b"T", 0, 0) + comm[:15] + b"\0"
+def title_packet(comm: bytes, args: bytes) -> bytes:
+    """Build the request to take this command name and these zero-separated arguments, if any, without an exec.
+
+    A successor ignores it. An older deputy reads only the start of the packet, and takes at most the name.
+    """
+    return HEAD.pack(b"T", 0, 0) + comm[:15].ljust(16, b"\0") + (args[:MAX_ARGS] + b"\0" if args else b"")
 
 
 def group_packet(pgid: int) -> bytes:

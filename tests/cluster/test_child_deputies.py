@@ -79,16 +79,20 @@ def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
 
 
 @pytest.mark.thorough
-def test_the_roots_deputy_takes_the_name_of_each_program_that_it_executes(lab: Any) -> None:
+def test_the_roots_deputy_takes_the_name_and_arguments_of_each_program_that_it_executes(lab: Any) -> None:
     with servant(lab) as s:
         s.move("n2")
         s.do("import ctypes; ctypes.CDLL(None).prctl(15, b'a-name-of-15-by')")
         shown(lab, s.pid, "comm", "a-name-of-15-by")
-        s.do("signal.signal(signal.SIGUSR1, lambda *_: os.execlp('sleep', 'sleep', '600'))")
+        script = 'trap "exec sh -c \\"read line\\" $1" USR1; while :; do :; done'
+        s.do(f"signal.signal(signal.SIGUSR1, lambda *_: os.execlp('sh', 'sh', '-c', {script!r}, 'first', 'x' * 5000))")
         kill(lab, f"-USR1 {s.pid}")
-        shown(lab, s.pid, "comm", "sleep")
+        shown(lab, s.pid, "comm args", f"sh sh -c {script} first {'x' * 5000}")
+        kill(lab, f"-USR1 {s.pid}")  # the name stays
+        shown(lab, s.pid, "args", f"sh -c read line {'x' * 5000}")
+        lab.wait_for(lambda: [g["comm"] for node in ("n1", "n2") for g in lab.guests(node)] == ["sh", "sh"], "mosps has the name")
         kill(lab, f"-TERM {s.pid}")
-        lab.wait_for(lambda: not lab.alive("n1", s.pid), "it has ended")
+        assert [e["comm"] for e in lab.wait_for(lambda: lab.events("n1", kind="end", pid=s.pid), "it has ended")] == ["sh"]
 
 
 @pytest.mark.thorough

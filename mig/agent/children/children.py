@@ -22,6 +22,7 @@ from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import Root
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.messages import children, home
@@ -211,7 +212,11 @@ class Children:
             self._epoch = epoch
             deputies.forget_kills()
         known = deputies.processes | {p.pid: p for p in map(Process.from_map, scan.changed)}
-        deputies.root = known.pop(self._guest.facts.pid, deputies.root)
+        if (root := known.pop(self._guest.facts.pid, None)) is not None:
+            deputies.root = root
+            if self._guest.life.root is Root.ALIVE and (comm := os.fsdecode(root.comm[:15])) != self._guest.row.comm:
+                self._guest.update(comm=comm)
+                self._guest.publish()
         deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
         self.on_scan(deputies.processes)
         self._reservations.advance(epoch, scan.first, scan.highest)

@@ -188,7 +188,7 @@ class ChildDeputies:
         self._lent = {pid: lent for pid, lent in self._lent.items() if lent is not None or pid in self.processes}
         self._monitor.poll()
         if self.root is not None and self.root.comm and (deputy := self._owner.root()) is not None:
-            deputy.set_comm(self.root.comm)
+            deputy.set_title(self.root.comm, self.root.args)
         for waiting in (self._blocked_since, self._retry_at):
             for pid in waiting.keys() - self.processes.keys():
                 del waiting[pid]

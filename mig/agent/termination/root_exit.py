@@ -99,7 +99,7 @@ class RootExit:
         if self._substitution is None:  # else its PID may be another process's by now
             self._report.print_warnings(what, into_files=may_restart)
         await g.watchers.changed()
-        root, comm = g.pid, g.facts.comm
+        root, comm = g.pid, g.row.comm
         try:
             successor = await self._deputy.hand_over(reported)
         except ProcessLookupError:  # it was killed, as by scancel, so its parent has a status already

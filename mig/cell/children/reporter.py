@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 
 SLOWEST_S = 0.4
 """Seconds between two scans while nothing changes. Forks and exits start a scan at once; a new name or a stop does not."""
+_SLOWEST_ALONE_S = 1.0
+"""The same for a guest without children."""
 _SCAN_SHARE = 0.02
 """The share of a CPU that scans may take."""
 _RETRY_S = 1.0
@@ -56,6 +58,8 @@ class ProcessReporter:
         """See :class:`mig.messages.children.Covered`."""
         self.serial = 0
         """The last of home's serial numbers that has taken effect (:mod:`mig.agent.stop_reports`)."""
+        self.on_root_name: Callable[[str], None] = lambda comm: None
+        """Called with the root's command name at each scan."""
         self._facts, self._tasks = facts, tasks
         self._link: socket.socket | None = None
         self._offered: dict[int, PidRange] = {}
@@ -111,9 +115,9 @@ class ProcessReporter:
             before = time.process_time()
             is_active = await self._scan(everything=self._sent_cursor is None)
             await asyncio.sleep(max(MIN_AGE_S, min(1.0, (time.process_time() - before) / _SCAN_SHARE)))
-            pause = 0.0 if is_active else min(SLOWEST_S, 2 * pause + MIN_AGE_S)
+            pause = 0.0 if is_active else min(SLOWEST_S if len(self._sent) > 1 else _SLOWEST_ALONE_S, 2 * pause + MIN_AGE_S)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause if len(self._sent) > 1 or is_active else 1.0):
+                async with asyncio.timeout(pause):
                     await self._due.wait()
         await asyncio.Future()
 
@@ -176,19 +180,17 @@ class ProcessReporter:
                 return False
             members, serial = guest.pids(), self.serial
             repeated, self._to_repeat = self._to_repeat, set()
-            # most guests have no children: spare them the thread
-            if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid} and not self._is_renamed(guest):
-                found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
-            else:
-                scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
-                found, has_young = scan.processes, scan.has_young
-                repeated.update(scan.stopped_again)  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
+            scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
+            found, has_young = scan.processes, scan.has_young
+            repeated.update(scan.stopped_again)  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
             if is_held():
                 self._to_repeat |= repeated
                 return True
             now = {p.pid: p for p in found.values()}
             self._host_pids = {p.pid: here for here, p in found.items()}
             self._watch_exits(set(found))
+            if guest.has_root and (root := now.get(self._facts.pid)) is not None:
+                self.on_root_name(os.fsdecode(root.comm))
             if not everything:
                 now |= self._delay(now, repeated)
             position = cursor.first, cursor.highest // _PID_STEP
@@ -200,13 +202,6 @@ class ProcessReporter:
                 for batch in (batches := _batches(changed)):
                     await tell(report(changed=batch, serial=serial if batch is batches[-1] else -1))
             return has_changed or has_young
-
-    def _is_renamed(self, guest: Guest) -> bool:
-        """Return whether the root's command name has changed since its last report."""
-        try:
-            return os.fsencode(procfs.comm(guest.pid)) != self._sent[self._facts.pid].comm
-        except (ProcessLookupError, PermissionError):  # an exiting process gives either
-            return False
 
     def _delay(self, now: dict[int, Process], urgent: set[int]) -> dict[int, Process]:
         """Return, as running, the children whose stop or exit must wait for the guest's output: another writer may take it for its turn."""

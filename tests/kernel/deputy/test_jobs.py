@@ -178,6 +178,19 @@ def test_a_stop_order_that_crosses_a_sigcont_is_ignored(start: Start, is_reporte
     a.close()
 
 
+def test_a_deputy_takes_new_arguments_and_keeps_its_environment(start: Start) -> None:
+    target = start("import os, time; os.setuid(1000); print('up', flush=True); time.sleep(1000)")
+    agent, pid = Agent(target.convert()), target.pid
+    environment = procfs.read(f"/proc/{pid}/environ")
+    for args in (b"prog\0\0" + b"x" * (link.MAX_ARGS - 6), b"short\0one"):
+        agent.sock.send(link.title_packet(b"prog", args))
+        until(lambda args=args: procfs.cmdline(pid) == args.split(b"\0"))
+    agent.sock.send(link.HEAD.pack(b"T", 0, 0) + b"older\0")  # an older agent sends only the name
+    until(lambda: procfs.comm(pid) == "older")
+    assert (procfs.cmdline(pid), procfs.read(f"/proc/{pid}/environ")) == ([b"short", b"one"], environment)
+    agent.close()
+
+
 def test_a_crash_s_status_is_139(shell: Shell) -> None:
     a = shell.depute(shell.foreground(JOB))
     a.exit(signal.SIGSEGV | 0x80)
