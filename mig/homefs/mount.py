@@ -60,7 +60,6 @@ from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.special.watches import WatchLayer
-from mig.homefs.threads import Once
 from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.requests import UndoLayer
 
@@ -304,7 +303,7 @@ class Mount:
                 return False
         return self.nodes.negatives.stale_until < time.monotonic()
 
-    def has_stale_entries(self) -> bool:
+    def has_pending_entries(self) -> bool:
         """Return whether the host has yet to invalidate or move an entry that home has changed."""
         self.process_changes()
         return self.invalidator.waiting_for_entries or self.renames.are_pending
@@ -313,16 +312,9 @@ class Mount:
         self.process_changes()
         return self.operations.expires_only and not self.invalidator.waiting_for_entries
 
-    def after_aliases(self, answer: Callable[[], None]) -> None:
-        """Call ``answer`` once the entries that a request has made stale on other mounts are invalidated (:mod:`mig.homefs.bind_mounts`).
-
-        The wait is bounded, because those invalidations need locks whose holders may wait for the request's own.
-        """
-        if not self.invalidator.waiting_for_entries:
-            return answer()
-        cancel = threads.start("aliases", once := Once(answer), after_s=timeouts.NOTICED())
-        self.invalidator.after(once, locked=False)
-        self.invalidator.after(cancel, locked=False)
+    def after_aliases(self, directories: Collection[int], answer: Callable[[], None]) -> None:
+        """See :func:`fresh_paths.after_aliases`."""
+        fresh_paths.after_aliases(self.nodes, self.invalidator, directories, answer, self.operations.warn)
 
     def may_tell_of_rename(self, node: int) -> bool:
         """Return whether the data that was just read may be newer than a rename which the host has yet to follow."""
@@ -366,9 +358,7 @@ class Mount:
             threads.start("restart", forgotten, after_s=max([0.0, *(g.until - time.monotonic() for g in gone)]))
             return
         if locked and self.invalidator.waiting_for_entries and all(parent != node for g in gone for parent, _ in g.names):
-            cancel = threads.start("restart", self.invalidator.after, once := Once(forgotten), after_s=ARRIVED_S)
-            self.invalidator.after(once, locked=False)
-            return self.invalidator.after(cancel, locked=False)
+            return self.invalidator.after_entries(forgotten, ARRIVED_S, partial(self.invalidator.after, forgotten))
         self.invalidator.after(forgotten, locked=locked)
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:

@@ -135,7 +135,7 @@ class CachedMetadata(NodeIndex):
         with self._lock:
             return self._stale.new() if new else self._stale.all()
 
-    def has_stale_entries(self) -> bool:
+    def has_stale_nodes(self) -> bool:
         """Return whether any node is recorded as reachable through a stale entry."""
         return bool(self._stale)
 

@@ -6,10 +6,12 @@ Linux repeats mkdir(2), mknod(2), link(2) and symlink(2) after ESTALE, but not i
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from mig import timeouts
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Table
+from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, Request
 
@@ -19,7 +21,7 @@ def wrap(nodes: NodeTable, are_invalidated: Callable[[], bool], table: Table) ->
     inner = table[p.LOOKUP]
 
     def lookup(r: Request) -> bytes | int | Deferred:
-        if not nodes.has_stale_entries() or r.cache & p.IS_PREFETCH:
+        if not nodes.has_stale_nodes() or r.cache & p.IS_PREFETCH:
             return inner(r)
         began = time.monotonic()
         if not are_invalidated():
@@ -33,3 +35,22 @@ def wrap(nodes: NodeTable, are_invalidated: Callable[[], bool], table: Table) ->
         return reply
 
     return table | {p.LOOKUP: lookup}
+
+
+def after_aliases(
+    nodes: NodeTable, invalidator: Invalidator, directories: Collection[int], answer: Callable[[], None], warn: Callable[[str], None]
+) -> None:
+    """Call ``answer`` once the entries that a request in ``directories`` has made stale in their aliases are invalidated.
+
+    See :mod:`mig.homefs.bind_mounts`.  If the host takes too long, ``warn`` tells the user.
+    """
+    aliases = {alias.id for node in map(nodes.by_id.get, directories) if node is not None for alias in nodes.aliases(node.key)}
+    if not (others := aliases.difference(directories)) or not (pending := others & invalidator.pending_nodes(entries_only=True)):
+        return answer()
+
+    def give_up() -> None:
+        what = f"it has removed or replaced a name that a bind mount also shows in {nodes.known_path(min(pending))}"
+        warn(f"{what}, while its host did not answer; there it may still have found the old one; check its results")
+        answer()
+
+    invalidator.after_entries(answer, timeouts.NOTICED(), give_up)

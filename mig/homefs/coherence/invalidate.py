@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 from mig import timeouts
 from mig.homefs import protocol as p
+from mig.homefs import threads
 
 log = logging.getLogger(__name__)
 
@@ -183,6 +184,15 @@ class Invalidator:
                     (last.locked_answers if locked else last.answers).append(answer)
                     return
         answer()
+
+    def after_entries(self, answer: Callable[[], None], within_s: float, on_timeout: Callable[[], None]) -> None:
+        """Call ``answer`` once the host has acknowledged all invalidations so far, or else ``on_timeout`` after ``within_s`` seconds.
+
+        This is for a request that holds a directory's lock. Entry invalidations need other locks, whose holders may wait for that one.
+        """
+        cancel = threads.start("entries", once := threads.Once(answer), on_timeout, after_s=within_s)
+        self.after(once, locked=False)
+        self.after(cancel, locked=False)
 
     def _last_awaited(self, *, locked: bool) -> _Sent | None:
         """Return the last batch for which a reply must wait, if any.  Needs the lock."""

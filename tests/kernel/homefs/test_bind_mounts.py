@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.kernel.home_changes import put
-from tests.support.kernel.homefs_host import SLOW_ENTRIES
+from tests.support.kernel.homefs_host import LOGS_WARNINGS, SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
 
 _ATTEMPT = """
@@ -113,3 +113,25 @@ def test_a_removal_reaches_the_other_path_before_it_returns(tmp_path: Path) -> N
             put(guest.here / name / "file", "")
         guest.bind("one", "two")
         assert guest.ask("read('one/file/x'), os.unlink('two/file'), read('one/file/x')") == ["ENOTDIR", None, "ENOENT"]
+
+
+@pytest.mark.thorough
+def test_a_rename_reaches_the_other_path_of_its_target_before_it_returns(tmp_path: Path) -> None:
+    """Only the target's directory is known under two paths."""
+    with Guest.served(tmp_path, SLOW_ENTRIES.format(seconds=0.05)) as guest:
+        for name in ("top/file", "top/one/file", "top/other/file", "two/covered"):
+            put(guest.here / name, "")
+        os.symlink("..", guest.here / "top/other/link")
+        guest.bind("top/one", "two")
+        calls = "read('two/file/x'), os.rename('top/other/link', 'top/one/file'), read('two/file/x')"
+        assert guest.ask(calls) == ["ENOTDIR", None, "ENOENT"]
+
+
+@pytest.mark.thorough
+def test_a_removal_that_does_not_reach_the_other_path_in_time_causes_a_warning(tmp_path: Path) -> None:
+    with Guest.served(tmp_path, SLOW_ENTRIES.format(seconds=3) + LOGS_WARNINGS) as guest:
+        for name in ("one", "two"):
+            put(guest.here / name / "file", "")
+        guest.bind("one", "two")
+        guest.do("read('one/file'); os.unlink('two/file')")
+        assert "a bind mount also shows in" in guest.home.log.read_text()

@@ -11,21 +11,16 @@ from pathlib import Path
 import pytest
 
 from tests.support.kernel import coarse_disk
-from tests.support.kernel.homefs_host import Home, Host, served
+from tests.support.kernel.homefs_host import LOGS_WARNINGS, Home, Host, served
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
-
-_LOGS_WARNINGS = """
-from mig.homefs.coherence.mappings import NullListener
-NullListener.warn = lambda self, text, unreliable: print(text, file=sys.stderr, flush=True)
-"""
 
 
 @pytest.fixture
 def places() -> Iterator[tuple[Home, Host]]:
     """A home that shows ``real`` as ``net``, and its host. ``real/a`` and ``real/b`` are file systems with the same inode numbers."""
-    with served(_LOGS_WARNINGS) as home:
+    with served(LOGS_WARNINGS) as home:
         home.run("""
             os.mkdir("net")
             for d in ("real/a", "real/b"): os.makedirs(d); libc.mount("tmpfs", d, "tmpfs")

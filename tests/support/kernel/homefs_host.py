@@ -57,6 +57,11 @@ fileserver.main()
 """
 BEFORE_LINUX_6_2 = "protocol.HAS_EXPIRE_ONLY = 0"
 """A change with which the server takes its hosts' kernels for older."""
+LOGS_WARNINGS = """
+from mig.homefs.coherence.mappings import NullListener
+NullListener.warn = lambda self, text, unreliable: print(text, file=sys.stderr, flush=True)
+"""
+"""A change with which the server writes its warnings to its log."""
 SLOW_ENTRIES = """
 import queue, threading, time
 from mig.homefs.coherence.invalidate import Invalidator
