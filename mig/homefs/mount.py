@@ -150,6 +150,7 @@ class Mount:
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
+        self._fresh_paths = fresh_paths.FreshPathLayer(self.operations, server.ask_caller, self._are_invalidated, self.restart_lookup)
         self._watches = WatchLayer(self.nodes, self.handles)
         if self._is_inherited:
             self._host_cache.rebind(self.operations)
@@ -234,7 +235,7 @@ class Mount:
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
         self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self._own_writes.wrap(self.operations.table))))
-        self.operations.table = fresh_paths.wrap(self.nodes, self._are_entries_invalidated, self.operations.table)
+        self.operations.table = self._fresh_paths.wrap(self.operations.table)
         self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:
@@ -308,7 +309,7 @@ class Mount:
         self.process_changes()
         return self.invalidator.waiting_for_entries or self.renames.are_pending
 
-    def _are_entries_invalidated(self) -> bool:
+    def _are_invalidated(self) -> bool:
         self.process_changes()
         return self.operations.expires_only and not self.invalidator.waiting_for_entries
 

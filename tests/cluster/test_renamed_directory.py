@@ -109,3 +109,27 @@ def test_a_rename_is_followed_while_the_guest_changes_the_old_parent(lab: Any) -
         p.there("t.join()")
         p.end()
         s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_name_can_be_made_in_a_working_directory_that_home_has_just_changed(lab: Any) -> None:
+    """Linux does not repeat these calls if the lookup of their new name fails with ESTALE."""
+    with servant(lab, 1000) as s:
+        top = lab.path("n1", name := f"/tmp/renamed-{s.pid}")
+        s.do(f"os.makedirs('{name}/0/work'); os.chdir('{name}/0/work')")
+        s.move("n2")
+        calls = ["os.mkdir('d')", "os.makedirs('d', exist_ok=True)", "os.symlink('x', 's')", "os.mknod('n')", "os.link('n', 'd/n')"]
+        for i, call in enumerate(calls):
+            s.do(f"os.stat('{name}/{i}/work')")
+            os.chmod(top / str(i), 0o750 + i)
+            s.do(call)
+            s.do(f"os.stat('{name}/{i}/work')")
+            os.rename(top / str(i), top / str(i + 1))
+            s.do(f"os.mkdir('after-{i}')")
+        os.rename(top / "5", top / "old")
+        os.makedirs(top / "5/work")
+        os.chown(top / "5/work", 1000, 1000)
+        s.do(f"os.mkdir('{name}/5/work/d')")
+        assert os.listdir(top / "5/work") == ["d"] and len(os.listdir(top / "old/work")) == 8
+        os.chown(top / "5", 1000, 1000)
+        s.do(f"import shutil; shutil.rmtree('{name}')")

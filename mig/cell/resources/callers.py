@@ -19,6 +19,7 @@ from mig.homefs.callers import (
     BY_DESCRIPTOR,
     BY_NAME,
     CLOSED_PIPE,
+    CREATES,
     EXECUTES,
     IS_TOO_LONG,
     LINKS_TO_PROC,
@@ -56,6 +57,10 @@ _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOOKUP_AT = _PATH_AT | {2: 0, 80: 0, 89: 0, 257: 1, 267: 1, _OPENAT2: 1}
 """The same with the variants of open, chdir and readlink."""
+_CREATING = (83, 258, 133, 259, 86, 265, 88, 266)
+"""The variants of mkdir, mknod, link and symlink."""
+_LAST_LOOKUP = re.compile(rb" (lookup_one_qstr_excl|__lookup_hash)[+._]")
+"""The function in a kernel stack that looks up a path's last component in order to change it. The second is its name before Linux 6.4."""
 _PATH_MAX = 4096
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
@@ -143,6 +148,10 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return on
     if m.what == MODIFIES:
         return await asyncio.to_thread(_modifies, call, m.tid)
+    if m.what == CREATES:
+        with contextlib.suppress(PermissionError):  # a container's root may not read kernel stacks
+            return call.nr in _CREATING and _LAST_LOOKUP.search(procfs.read(f"/proc/{m.tid}/stack")) is not None
+        return False
     if m.what == BY_DESCRIPTOR:
         return await asyncio.to_thread(_stats_descriptor, call, m.tid)
     if m.what == IS_TOO_LONG:
