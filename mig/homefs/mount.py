@@ -62,6 +62,7 @@ from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.special.watches import WatchLayer
 from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.requests import UndoLayer
+from mig.kernel import inotify
 
 log = logging.getLogger(__name__)
 
@@ -299,8 +300,10 @@ class Mount:
         """
         if not self._changes.postpone(own) or self.invalidator.waiting or self.renames.are_pending:
             return False
-        for directory, _, _ in own:
+        for directory, mask, name in own:
             if self.nodes.has_aliases(directory):
+                return False
+            if mask == inotify.IN_DELETE and self.nodes.other_spellings(self.nodes.number(directory) or 0, name):
                 return False
         return self.nodes.negatives.stale_until < time.monotonic()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import unicodedata
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -14,12 +15,20 @@ BUSY_S = 10.0
 """Seconds for which a directory's entries are uncacheable after home has changed one that a host had cached."""
 
 
+def _fold(name: bytes) -> bytes:
+    """Return a form that is the same for all spellings of ``name`` in a directory that ignores case."""
+    if name.isascii():
+        return name.lower()
+    return unicodedata.normalize("NFKD", name.decode(errors="replace").upper().casefold()).encode()
+
+
 @dataclass(slots=True)
 class CachedEntries:
     """The entries that the host of one mount may have cached.  Does no I/O; the caller must serialize access."""
 
     _names: dict[Name, tuple[float, int]] = field(default_factory=dict)  # until (monotonic), node
     _by_directory: dict[int, set[Name]] = field(default_factory=dict)
+    _spellings: dict[Name, set[bytes]] = field(default_factory=dict)  # by folded name: the recorded names that differ from it
     _busy: dict[int, float] = field(default_factory=dict)
     _prune_at: int = 4096
 
@@ -52,6 +61,10 @@ class CachedEntries:
             (siblings := self._by_directory[name[0]]).remove(name)
             if not siblings:
                 del self._by_directory[name[0]]
+            if (folded := _fold(name[1])) != name[1]:
+                (spellings := self._spellings[name[0], folded]).remove(name[1])
+                if not spellings:
+                    del self._spellings[name[0], folded]
         return was
 
     def restore(self, name: Name, was: tuple[float, int] | None) -> None:
@@ -59,8 +72,16 @@ class CachedEntries:
         if was is None:
             self.withdraw(name)
         else:
+            if name not in self._names:
+                self._by_directory.setdefault(name[0], set()).add(name)
+                if (folded := _fold(name[1])) != name[1]:
+                    self._spellings.setdefault((name[0], folded), set()).add(name[1])
             self._names[name] = was
-            self._by_directory.setdefault(name[0], set()).add(name)
+
+    def other_spellings(self, directory: int, name: bytes) -> list[bytes]:
+        """Return the recorded names that are the same entry as ``name`` if ``directory`` ignores case."""
+        found = list(self._spellings.get(folded := (directory, _fold(name)), ()))
+        return [other for other in found + [folded[1]] * (folded in self._names) if other != name]
 
     def mark_stale(self, name: Name) -> set[int]:
         """Record that home has removed or replaced ``name``.  Returns the old node and its descendants, which the host may still reach

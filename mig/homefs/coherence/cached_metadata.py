@@ -246,6 +246,17 @@ class CachedMetadata(NodeIndex):
         """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or
         contents.
         """
+        out = self._stale_entry(directory, name, renamed=renamed)
+        for other in self.other_spellings(directory, name) if renamed else ():
+            out += self._stale_entry(directory, other, renamed=True)
+        return out
+
+    def other_spellings(self, directory: int, name: bytes) -> list[bytes]:
+        """Return the names that the host may have cached for the entry ``name`` too, if ``directory`` ignores case."""
+        with self._lock:
+            return self._entries.other_spellings(directory, name)
+
+    def _stale_entry(self, directory: int, name: bytes, *, renamed: bool) -> list[bytes]:
         now = time.monotonic()
         with self._lock:
             above = self.by_id.get(directory)

@@ -174,3 +174,21 @@ def test_a_change_through_a_removed_name_is_undone_under_the_remaining_one(place
     until(lambda: os.listdir(f"/proc/{home.pid}/root{home.here}/real/a") == ["second"])
     assert home.ask("undo", to=1)["conflicts"] == []
     assert home.run("say(open('real/a/second').read())") == "old"
+
+
+def test_a_change_reaches_the_other_spellings_in_a_directory_that_ignores_case() -> None:
+    with served() as home:
+        home.run("os.mkdir('disk'); assert not os.system('truncate -s 4M image; mkntfs -qFf image 2>/dev/null')")
+        disk = ["lowntfs-3g", "-o", "ignore_case,no_detach", f"{home.here}/image", f"{home.here}/disk"]
+        with subprocess.Popen(["nsenter", "-m", "-t", str(home.pid), *disk], stderr=subprocess.DEVNULL) as ntfs:
+            try:
+                until(lambda: f"{home.here}/disk" in Path(f"/proc/{home.pid}/mounts").read_text())
+                host = home.host()
+                cases = (home, "a", "A"), (home, "Bb", "bB"), (home, "\xe4", "\xc4"), (host, "c", "C"), (host, "D", "d")
+                for i, (where, name, other) in enumerate(cases):
+                    home.run(f"os.mkdir('disk/{i}')")
+                    for text in ("old", "new"):
+                        where.run(f"os.chdir('disk/{i}'); open('temp', 'w').write({text!r}); os.rename('temp', {name!r})")
+                        assert host.run(f"say(open('disk/{i}/{other}').read())") == text, name
+            finally:
+                ntfs.kill()
