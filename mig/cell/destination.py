@@ -171,7 +171,7 @@ class DestinationKeeper(KeeperBase):
         if self.home.id != self.node.id:
             self.host_cgroups = HostCgroups(self.prepared.cell, self.request.limits or Limits())
         if files is not None:
-            self._served = ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device)
+            self._served = ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, self.prepared.cell.init_pid)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
         join = partial(self.ask_agent, home.Speaks(), home.Joined)

@@ -19,22 +19,26 @@ ARGUMENTS = Struct("=QQ")
 HELLO, BIND, SETTLE, SHARE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2, 0xF3))  # _IOWR
 RENUMBERED, FROM_HOME, RESTORED = 1, 2, 4
 """Flags in the first argument of HELLO."""
+INIT_SHIFT = 32
+"""The bits of that argument from here on have the PID of the cell's process 1, or 0."""
 CONTENDED, DIVERGED = 1, 2
 """Flags in the second result of SETTLE."""
 TO_BE_BOUND = os.O_NOATIME | os.O_NONBLOCK
 """Flags of open(2) by which CRIU says that a file will get :func:`bind`; F_SETFL can clear them afterwards."""
 
 
-def hello(mountpoint: str, device: int, previous: int, *, restored: bool = False) -> int:
+def hello(mountpoint: str, device: int, previous: int, init: int = 0, *, restored: bool = False) -> int:
     """Announce that this keeper answers queries about callers, the mount's ``device`` number, and the guest's ``previous`` one (0: home's).
 
-    It is repeated with ``restored`` for a guest that may run as root, whose requests the server could not tell from CRIU's.
+    ``init`` is our PID for the cell's process 1. The call is repeated with ``restored`` for a guest that may run as root, whose requests
+    the server could not tell from CRIU's.
     Returns how many open file descriptions the server shares with processes at home, or -1 if the server is too old.
     """
     try:
         fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            return _call(fd, HELLO, RENUMBERED * (device != previous) | FROM_HOME * (not previous) | RESTORED * restored, device)[0]
+            flags = RENUMBERED * (device != previous) | FROM_HOME * (not previous) | RESTORED * restored
+            return _call(fd, HELLO, flags | init << INIT_SHIFT, device)[0]
         finally:
             os.close(fd)
     except OSError as e:

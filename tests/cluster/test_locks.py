@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 from typing import Any
 
 import pytest
@@ -237,3 +238,14 @@ def test_a_child_whose_mapping_holds_a_lock_is_not_split_off(lab: Any) -> None:
         r = lab.run("n1", ["migrate", str(child(lab, s, KEEP + lock)), "n3"], 1000)
         assert r.returncode and "maps /dev/shm/part, on which the guest holds a lock" in r.stderr
     lab.run("n1", "rm /dev/shm/part", check=True)
+
+
+def test_the_holder_of_a_lock_at_home_is_not_reported_as_process_0(lab: Any) -> None:
+    """Programs take that for no lock, or signal their own process group with it."""
+    with servant(lab, 1000) as s:
+        s.do(f"import fcntl, struct; f = open('/tmp/holder-{s.pid}', 'w')")
+        s.move("n2")
+        with lab.path("n1", f"/tmp/holder-{s.pid}").open("w") as held:
+            fcntl.lockf(held, fcntl.LOCK_EX)
+            assert s.ask(f"struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, {WHOLE}))") == (fcntl.F_WRLCK, 0, 0, 0, 1)
+        s.do("os.unlink(f.name)")

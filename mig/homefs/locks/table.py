@@ -46,6 +46,8 @@ class LockTable:
     def __init__(self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks, dying: Callable[[], bool]) -> None:
         self._mount, self._nodes, self._handles, self._guest, self._dying = mount, nodes, handles, guest, dying
         self.closed = False
+        self.stand_in = 0
+        """The host's PID of the cell's process 1, which GETLK names for any holder outside the cell."""
         self._flocks = Flocks(handles, guest)
         self._records = RecordLocks(nodes, handles, guest)
         self._waiters: dict[int, Waiter] = {}  # by the request's unique number
@@ -192,7 +194,7 @@ class LockTable:
         then()
 
     def test(self, node: int, body: memoryview) -> bytes:
-        """Answer GETLK with the conflicting lock.  A PID of home is meaningless on the host and is reported as 0."""
+        """Answer GETLK with the conflicting lock.  The host can show no PID of home, and programs take 0 for the absence of a lock."""
         fh, owner, start, end, kind, pid, _, _ = p.LK_IN.unpack_from(body)
         owner = self._handles.owner(fh, owner)
         with self._guest.lock:
@@ -200,7 +202,7 @@ class LockTable:
                 self._records.open_files.add(owner)
                 return p.LK_OUT.pack(fh, fh, sc.F_WRLCK, 0)
             (kind, start, end), pid = self._records.test(LockRequest(node, owner, fh, pid, (kind, start, end)))
-        return p.LK_OUT.pack(start, end, kind, pid)
+        return p.LK_OUT.pack(start, end, kind, pid or self.stand_in)
 
     def flush(self, node: int, fh: int, owner: int, *, is_crius: bool) -> None:
         """FLUSH: the owner closed a descriptor of the file, which drops all its fcntl locks there."""

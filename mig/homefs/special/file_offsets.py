@@ -243,6 +243,7 @@ class SharedPositions:
             arrival.device, arrival.is_renumbered = second, bool(first & ioctls.RENUMBERED)
             arrival.is_from_home = bool(first & ioctls.FROM_HOME)
             arrival.is_restored = bool(first & ioctls.RESTORED)
+            self._o.locks.stand_in = first >> ioctls.INIT_SHIFT or self._o.locks.stand_in
             first = len(self._descriptions)
         elif command == ioctls.SHARE:
             if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:
