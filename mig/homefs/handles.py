@@ -29,6 +29,7 @@ class OpenFile:
     duplicated: bool = False
     salt: int = 0  # changes the owners of its record locks: mig.homefs.special.databases
     is_renumbered: bool = False  # the guest opened it under another device number
+    is_restored: bool = False  # CRIU opened it, for a descriptor or a mapping
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
     split: tuple[int, int] | None = None  # where an append that the host may have split ended, there and at home
     inherited: int = -1  # a descriptor, not ours to close, of the description that the guest shares with processes at home

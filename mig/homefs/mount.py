@@ -40,6 +40,7 @@ from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.inode_numbers import NumberOwners
+from mig.homefs.locks import restored_mappings
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
 from mig.homefs.locks.table import LockTable
@@ -130,11 +131,12 @@ class Mount:
     def _begin(self, server: SharedState) -> None:
         """Create the state that belongs to one guest, and the dispatch table."""
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed, server.guest_locks.unconfirmed)
-        self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying)
+        warn = partial(server.listener.warn, unreliable=False)
+        on_close = partial(restored_mappings.check, self.handles, self.nodes, server.ask_caller, warn)
+        self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying, on_close)
         self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
-        warn = partial(server.listener.warn, unreliable=False)
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
             self.in_order, self.proxies, server.database_origins, warn,

@@ -288,6 +288,7 @@ class Operations(NameOperations):
         if node.is_remote:
             node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
+        opened.is_restored = self.arrival.is_surely_restoring(r.uid)
         opened.is_renumbered = self.arrival.is_restoring(r.uid) and self.arrival.is_renumbered
         if self.arrival.is_leaving_home(r.uid):
             self._check_number(node, fd, flags)

@@ -249,3 +249,16 @@ def test_the_holder_of_a_lock_at_home_is_not_reported_as_process_0(lab: Any) -> 
             fcntl.lockf(held, fcntl.LOCK_EX)
             assert s.ask(f"struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, {WHOLE}))") == (fcntl.F_WRLCK, 0, 0, 0, 1)
         s.do("os.unlink(f.name)")
+
+
+@pytest.mark.parametrize(
+    ("kind", "then", "warns"), [("flock", "f.close()", True), ("description", "f.close()", True), ("flock", "unmap(); f.close()", False)]
+)
+@pytest.mark.thorough
+def test_a_lock_that_a_mapping_from_before_a_move_would_keep_causes_a_warning(lab: Any, kind: str, then: str, warns: bool) -> None:
+    with servant(lab, 1000) as s:
+        s.do(KEEP + f"import struct; f = open('/tmp/kept-{s.pid}', 'w+'); {HOLD[kind].format('f')}; at = keep(os.dup(f.fileno()))")
+        s.do("def unmap(): libc.munmap(ctypes.c_void_p(at), 1)")
+        s.move("n2")
+        s.do(f"{then}; import time; time.sleep(1); os.unlink(f.name)")
+        assert s.end() == 0 and ("its mapping would have kept" in s.last_words()) == warns

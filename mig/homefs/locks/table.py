@@ -19,7 +19,7 @@ from mig import timeouts
 from mig.homefs import protocol as p
 from mig.homefs import threads
 from mig.homefs.guest import Key
-from mig.homefs.handles import HandleTable
+from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.locks.flock import Flocks
 from mig.homefs.locks.handover import GuestLocks, Holder, OldLocks
 from mig.homefs.locks.posix import LockRequest, RecordLocks
@@ -41,10 +41,17 @@ Later = tuple[Callable[[], None], Callable[[], None]]
 
 
 class LockTable:
-    """All locks and waiting requests of one mount.  ``dying`` tells whether the guest's cell is being killed (:mod:`.killed_cell`)."""
+    """All locks and waiting requests of one mount.  ``dying`` tells whether the guest's cell is being killed (:mod:`.killed_cell`).
 
-    def __init__(self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks, dying: Callable[[], bool]) -> None:
+    ``on_close`` is called with each open file whose last close frees a lock.
+    """
+
+    def __init__(
+        self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks, dying: Callable[[], bool],
+        on_close: Callable[[OpenFile], None],
+    ) -> None:  # fmt: skip
         self._mount, self._nodes, self._handles, self._guest, self._dying = mount, nodes, handles, guest, dying
+        self._on_close = on_close
         self.closed = False
         self.stand_in = 0
         """The host's PID of the cell's process 1, which GETLK names for any holder outside the cell."""
@@ -229,8 +236,11 @@ class LockTable:
     def _release(self, fh: int) -> None:
         with self._guest.lock:
             frees = fh in self._flocks.holders or self._records.through(fh)
+            is_locked = fh in self._flocks.holders or any(o.held for o in self._records.through(fh))
         if frees:
             self._keep_if_dying()
+        if is_locked and not self.leaving and (closed := self._handles.files.get(fh)) is not None:
+            self._on_close(closed)
         with self._guest.lock:
             self._records.release(fh)
             self._flocks.release(fh)
