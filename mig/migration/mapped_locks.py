@@ -25,8 +25,11 @@ _MAPPING = re.compile(rb"^0*(\w+)-0*(\w+) \S+ \w+ (\w+:\w+) (\d+) +(/.*)", re.M)
 _NEVER_LOCKED = (b"/dev/zero", b"/SYSV", b"/memfd:CRIUMFD")
 """Anonymous shared memory, and the code that CRIU maps during the dump."""
 _INITIAL_PID_NAMESPACE = 0xEFFFFFFC
-_NEVER_FLOCKED = re.compile(r"^/dev/shm/(.*/)?sem\.|/objects/(pack|info)/|/(vader|sm)_segment\.|/pmix_dstor_")
-"""Files that are mapped and closed as a matter of routine: semaphores, git's objects, and Open MPI's segments."""
+_ROUTINE = re.compile(
+    r"^/(usr/|opt/|etc/|var/cache/|memfd:|anon_hugepage|\[aio])"
+    r"|^/dev/shm/(.*/)?sem\.|/objects/(pack|info)/|/(vader|sm)_segment\.|/pmix_dstor_"
+)
+"""Files that programs map and close without locking them: the system's, memory, semaphores, git's objects, and Open MPI's segments."""
 _LOCK = re.compile(r": (FLOCK|OFDLCK) +\S+ +(\S+) +(\S+) (\S+) (.*)")
 _SEARCHES = 5
 """Number of searches for a lock's descriptor. Each may miss that of a running process, which unlocks and locks meanwhile."""
@@ -124,7 +127,7 @@ def _has_outlived_relative(pid: int) -> bool:
 
 def _is_data(path: str, programs: Collection[str | None]) -> bool:
     name = os.path.basename(path).removesuffix(" (deleted)")
-    return not (name in programs or is_code(os.fsencode(name), ()) or _NEVER_FLOCKED.search(path))
+    return not (name in programs or is_code(os.fsencode(name), ()) or _ROUTINE.search(path))
 
 
 def _open_file(link: str) -> tuple[tuple[int, int], int] | None:

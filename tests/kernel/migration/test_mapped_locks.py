@@ -132,6 +132,7 @@ assert not ctypes.CDLL(None).prctl(22, 2, struct.pack("HP", 4, ctypes.addressof(
         ("keep(new())", False),
         ("keep(new()); go_on_in_child()", False),
         ("os.system(':'); keep(os.dup(new())); keep(new('x.so')); keep(new('sem.x'))", False),
+        ("os.system(':'); keep(os.memfd_create('m')); keep(os.open('/etc/passwd', 0))", False),
     ],
 )
 def test_a_flock_that_a_container_may_hide_causes_a_warning(tree: str, warns: bool) -> None:
@@ -144,4 +145,4 @@ if b"PPid:\\t1\\n" in open(f"/proc/{int(sys.argv[1])}/status", "rb").read(): gue
 """
     command = ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", init + CHECK, guest]
     with tempfile.TemporaryDirectory(dir="/dev/shm") as where:
-        assert (b"/data" in subprocess.check_output(command, cwd=where)) == warns
+        assert (b"it maps" in subprocess.check_output(command, cwd=where)) == warns
