@@ -209,8 +209,8 @@ class DeputyHandle:
         """Call :meth:`DeputyLink.cancel_death_signal` after the conversion. Raises ``OSError`` if that might kill the deputy."""
         await self._in_place.wait()
         with contextlib.suppress(ProcessLookupError, TraceeDied):
-            has_own_filter = len({procfs.status(pid).fields.get("Seccomp_filters") for pid in (self.pid, os.getpid())}) > 1
-            if self.link is not None and has_own_filter and not await asyncio.to_thread(spawn.filters_allow, self.pid, _NO_DEATH_SIGNAL):
+            is_filtered = procfs.has_own_filter(self.pid)
+            if self.link is not None and is_filtered and not await asyncio.to_thread(spawn.filters_allow, self.pid, _NO_DEATH_SIGNAL):
                 raise PermissionError("its seccomp filter forbids that")
             if (deputy := self.link) is not None:
                 deputy.cancel_death_signal()

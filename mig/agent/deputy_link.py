@@ -243,12 +243,12 @@ class DeputyLink:
         self._send(name)
 
     def set_title(self, comm: bytes, args: bytes) -> None:
-        """Give the deputy this name and these arguments. Unlike :meth:`rename` it needs no exec, which a seccomp filter may forbid."""
+        """Give the deputy this name and these arguments, without an exec. It keeps its arguments if a seccomp filter might kill it."""
         if (comm, args) != self._title:
             self._title = comm, args
             with contextlib.suppress(ProcessLookupError):
                 has_more = len(args) >= link.MAX_ARGS and b"\0".join(procfs.cmdline(self.deputy.pid)).startswith(args)
-                self._send(link.title_packet(comm, b"" if has_more else args))
+                self._send(link.title_packet(comm, b"" if has_more or procfs.has_own_filter(self.deputy.pid) else args))
 
     def join_group(self, pgid: int) -> None:
         """Move the deputy to a process group, or to a session of its own if ``pgid`` is negative."""

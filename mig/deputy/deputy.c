@@ -149,7 +149,8 @@ static void note_layout(L *sp, char **env)
 	extern char __executable_start[], etext[], end[];
 	char *at;
 
-	layout.env[0] = *env;
+	layout.args[0] = *sp ? (char *)sp[1] : *env;
+	layout.args[1] = layout.env[0] = *env;
 	while (env[1])
 		env++;
 	for (at = *env; *at++;)
@@ -171,7 +172,9 @@ static void hand_over(int status)
 			finish(status);
 		return;
 	}
-	set_title(name, name, sizeof name);
+	set_title(name, 0, 0);
+	for (volatile char *at = layout.args[0]; at < layout.args[1]; at++) /* in place, because a seccomp filter may forbid PR_SET_MM */
+		*at = at < layout.args[1] - 1 && at - layout.args[0] < (L)sizeof name ? name[at - layout.args[0]] : 0;
 }
 
 static U number(char **p, int base)

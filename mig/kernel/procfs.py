@@ -257,6 +257,11 @@ def program(pid: int) -> str | None:
         return None
 
 
+def has_own_filter(pid: int) -> bool:
+    """Return whether a process has other seccomp filters than ours, judged by their number. Raises ``ProcessLookupError``."""
+    return status(pid).fields.get("Seccomp_filters") != status(os.getpid()).fields.get("Seccomp_filters")
+
+
 def cmdline(pid: int) -> list[bytes]:
     """Return the process's current argv. Empty for kernel threads, zombies, and programs that erased it."""
     b = _read_shared(pid, "cmdline")

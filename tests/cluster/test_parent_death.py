@@ -47,6 +47,17 @@ def test_it_arrives_once_under_a_seccomp_filter(lab: Any) -> None:
     assert "once" in lab.output("n1", shell).splitlines()
 
 
+def test_a_filter_that_kills_for_new_arguments_neither_keeps_it_at_home_nor_kills_its_deputy(lab: Any) -> None:
+    rules = [(32, 0, 0, 0), (21, 0, 3, 157), (32, 0, 0, 16), (21, 0, 1, 35), (6, 0, 0, 0x80000000), (6, 0, 0, 0x7FFF0000)]  # PR_SET_MM
+    code = f"code = ctypes.create_string_buffer(b''.join(struct.pack('HBBI', *rule) for rule in {rules}))"
+    confine = f"{code}; assert prctl(38, 1, 0, 0, 0) == prctl(22, 2, struct.pack('HP', 6, ctypes.addressof(code))) == 0"
+    _, pid = start(lab, confine, "os.execlp('sleep', 'sleep', '600')")
+    lab.signal("n1", pid, signal.SIGUSR1)
+    lab.wait_for(lambda: lab.run("n1", f"ps -o comm= -p {pid}").stdout == "sleep\n", "its deputy has the new name")
+    lab.signal("n1", pid, signal.SIGTERM)
+    assert [e["status"] for e in lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")] == [signal.SIGTERM]
+
+
 def test_a_request_after_the_parents_exit_is_reported(lab: Any) -> None:
     shell, pid = start(lab, "", "ask(); signal.sigwait([signal.SIGUSR1])")
     lab.signal("n1", shell, signal.SIGKILL)

@@ -59,8 +59,7 @@ def can_fork(deputy: int) -> bool:
     """Return whether a deputy may be asked to run the spawner: a seccomp filter might kill it for that. Raises ``ProcessLookupError``."""
     if confinement.has_own_users(deputy):  # a capability there chooses no PID
         return False
-    status = procfs.status(deputy)
-    return not status.no_new_privs and status.fields.get("Seccomp_filters") == procfs.status(os.getpid()).fields.get("Seccomp_filters")
+    return not procfs.status(deputy).no_new_privs and not procfs.has_own_filter(deputy)
 
 
 def filters_allow_spawner(deputy: int) -> bool:
