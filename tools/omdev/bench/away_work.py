@@ -38,6 +38,7 @@ GROWTH = "time, s", "tenfold, s", "helpers, MiB", "tenfold, MiB"
 _PEAKS = "for pid in $(pgrep -x 'mig-(standby|agent|keeper|fileserver|relay)'); do grep VmHWM /proc/$pid/status; done; true"
 JOBS_PER_NODE = 2
 _IDLE_PIPES = 10
+_UNSIZED = 4  # the first workloads, which do not grow with a Size
 _SETTLE_S = 0.3  # a guest's helpers clean up after it, and would compete with the next run
 
 
@@ -87,6 +88,7 @@ def kinds(size: Size) -> dict[str, str]:
         "start and end of a job": ":",
         "Python with numpy's imports": f"/usr/bin/python3 -c '{_IMPORTS}'",
         "one C++ file": "g++ -O2 -c one.cc -o one.o",
+        "link it statically": "g++ -static linked.o -o linked",
         f"make, {size.sources + 1} C files": "rm -f src/*.o; make -s -C src CFLAGS=-O2",
         "untar and remove": "mkdir t$$; tar -C t$$ -xf tree.tar; rm -r t$$",
         "git commit": f"mkdir g$$; cd g$$; tar -xf ../tree.tar linux/netfilter; {_GIT}; cd ..; rm -rf g$$",
@@ -95,6 +97,7 @@ def kinds(size: Size) -> dict[str, str]:
         f"copy {size.mib} MiB": "cat large > large2; rm large2",
         f"{2 * size.mib} MiB into a pipe": f"head -c {2 * size.mib}M /dev/zero",
         f"read {size.files:,} small files": "cksum samples/* > sums",
+        f"gzip {size.files:,} small files": "gzip -kf samples/*; rm samples/*.gz",
         f"read {size.mib} MiB": "cksum large",
         f"append to a log {size.files:,} times": f'rm -f steps; for i in $(seq {size.files}); do echo "step $i" >> steps; done',
         f"find among {10 * size.files:,} files": "find frames -name '*.tmp'",
@@ -129,6 +132,7 @@ def _end_standby() -> None:
 
 def _prepare_kinds(size: Size) -> None:
     Path("one.cc").write_text(_CXX)
+    subprocess.run(["g++", "-g", "-c", "one.cc", "-o", "linked.o"], check=True)
     Path("src").mkdir()
     for i in range(size.sources):
         Path(f"src/f{i}.c").write_text(_C.replace("NAME", f"f{i}"))
@@ -210,11 +214,11 @@ def measure_growth(size: Size, host: str) -> Times:
     """Measure :data:`GROWTH` for each workload that has a size. ``host`` is the address of n2."""
     scaled = ("sources", "lines", "commits", "mib", "files", "trees")
     tenfold = Size(**size._asdict() | {name: 10 * getattr(size, name) for name in scaled})
-    found: Times = {title: {} for title in list(kinds(size))[3:]}
+    found: Times = {title: {} for title in list(kinds(size))[_UNSIZED:]}
     for amount, (seconds, memory) in ((size, GROWTH[::2]), (tenfold, GROWTH[1::2])):
         with tempfile.TemporaryDirectory(dir=DATA) as directory, contextlib.chdir(directory):
             _prepare_kinds(amount)
-            for row, script in zip(found.values(), list(kinds(amount).values())[3:], strict=True):
+            for row, script in zip(found.values(), list(kinds(amount).values())[_UNSIZED:], strict=True):
                 _end_standby()
                 row[seconds] = [_time(["mosrun", "-N", "n2", "bash", "-ec", script])]
                 peaks = b"".join(subprocess.check_output([*shell, _PEAKS]) for shell in (["sh", "-c"], ["ssh", "-n", host]))
