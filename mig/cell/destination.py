@@ -259,8 +259,6 @@ class DestinationKeeper(KeeperBase):
             pins=True, shm=True, starts=start is not None,
         )  # fmt: skip
         tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
-        if start is None:  # else the exec is ordered first, before that thread begins to compete for the interpreter
-            await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         helpers = procfs.tree(os.getpid())
         head, locks, marks, ready = await (self._restore() if start is None else self._launch(start))

@@ -110,13 +110,13 @@ class PreparedCell:
             self._ahead.start()
         self.took_ms = (time.monotonic() - began) * 1e3
 
-    def read_ahead(self) -> None:
-        """Wait a limited time for the prefetch of the guest's program and libraries, so that it does not compete with the restore."""
+    def look_up_now(self, names: Sequence[str]) -> None:
+        """Look up these paths to fill the dentry cache just before the guest is frozen. Blocking.
+
+        First wait a limited time for the prefetch, which runs beside the pre-copy and must not compete with the restore.
+        """
         if self._ahead.is_alive():
             self._ahead.join(PREFETCH_WAIT_S)
-
-    def look_up_now(self, names: Sequence[str]) -> None:
-        """Look up these paths to fill the dentry cache just before the guest is frozen. Blocking."""
         if self.root:
             self._looked_up_at = time.monotonic()
             prefetch.look_up(self.root, names)
