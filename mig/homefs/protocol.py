@@ -153,6 +153,7 @@ WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to R
 WANTS_FILES, HAS_FILES = 2048, 1 << 55  # of a LOOKUP or OPEN, whose reply then ends with further ones (mig/relay/file_readahead.c)
 WANTS_LINKED = 8192  # those may be for files with several links, and have the PID 1 then
 WANTS_REOPEN = 4096  # of an OPEN, whose reply may then be LEASED without being CACHEABLE (mig/relay/reopen.c)
+WANTS_WIDE_WINDOW = 512  # of a WRITE, whose DELEGATED reply may then be CACHEABLE (mig/relay/bulk_writes.c)
 SYNC = 4097
 """The opcode whose empty reply confirms all earlier requests of its connection."""
 SYNC_NUMBER = 1 << 60
@@ -161,6 +162,8 @@ RETURN_LOCKS = 4098
 """The opcode that ends a delegation of locks.  It has the unique number of the request that obtained that, and no reply."""
 WINDOW = 1 << 20
 """The most disk space, in bytes, that the writes which the relay has answered and home has not confirmed may need."""
+WIDE_WINDOW = 4 << 20
+"""The same for a handle that has got the wide window."""
 
 # our greeting
 GREETING = Struct("=32s4s16s")  # token, kind, mount id

@@ -25,10 +25,11 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { RETURN_LOCKS = 4098 };
 enum { WANTS_DELEGATION = 4, WANTS_ATTRIBUTES = 32, WANTS_NEIGHBOURS = 512, WANTS_NAMES = 1024, WANTS_FILES = 2048 }; /* see fuse_add_flag */
-enum { WANTS_LINKED = 8192, EXPECTS_STAT = 32768 };
+enum { WANTS_LINKED = 8192, EXPECTS_STAT = 32768, WANTS_WIDE_WINDOW = 512 };
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 
-enum { HANDLES = 256, NODES = 4096, MAX_WRITE = 256 << 10 };
+enum { HANDLES = 256, NODES = 4096 };
+enum { QUEUED_WRITE = 256 << 10 }; /* a larger one is not copied into an empty queue */
 enum { SHARED_MS = 50 }; /* for so long after another request, the next one waits behind at most one chunk */
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
@@ -94,10 +95,15 @@ int behind_send_read(struct conn *c, const void *request, size_t n)
 
 /* -- requests that are answered here ------------------------------------------------------------------------------------------ */
 
+static int may_promise(size_t cost)
+{
+	return !is_busy(NULL) && queue_unconfirmed() + cost <= WINDOW;
+}
+
 /* Answer a request that has no result, if it may be promised at that cost. The caller must then queue it. */
 static int acknowledge(struct conn *c, const struct fuse_in_header *in, size_t cost)
 {
-	return !is_busy(NULL) && queue_may_promise(cost) && fuse_reply(c->plain, in->unique, 0, NULL, 0);
+	return may_promise(cost) && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 }
 
 static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned char *message, size_t cost)
@@ -105,21 +111,6 @@ static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned
 	if (!acknowledge(c, in, cost))
 		return 0;
 	queue_promise(c, message, cost);
-	return 1;
-}
-
-static int defer_write(struct conn *c, const struct fuse_in_header *in, const struct fuse_write_in *w, const unsigned char *message)
-{
-	size_t headers = sizeof *in + sizeof *w;
-	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || w->size > MAX_WRITE || w->offset > MAX_OFFSET)
-		return 0;
-	if (in->len != headers + w->size || is_busy(NULL) || !queue_may_promise(w->size + PARTIAL_BLOCKS))
-		return 0;
-	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
-		return 0;
-	queue_promise_write(c, message, w);
-	new_file_written(in->nodeid, w->offset + w->size);
-	own_writes_written(in->nodeid, w, message + headers);
 	return 1;
 }
 
@@ -135,6 +126,27 @@ int behind_delegates(uint64_t node, uint64_t handle)
 	return find(node, handle) != NULL;
 }
 
+/* Answer a WRITE. Returns the length of what the caller must send instead of the queue, or -1 if home must answer. */
+static ssize_t defer_write(struct conn *c, const struct fuse_in_header *in, const struct fuse_write_in *w, unsigned char *message)
+{
+	const struct delegation *d = find(in->nodeid, w->fh);
+	size_t headers = sizeof *in + sizeof *w;
+	if (!d || !d->is_writable || d->uid != in->uid || d->gid != in->gid || in->len != headers + w->size || w->offset > MAX_OFFSET)
+		return -1;
+	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || is_busy(NULL) || !bulk_may_promise(d, w))
+		return -1;
+	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
+		return -1;
+	new_file_written(in->nodeid, w->offset + w->size);
+	own_writes_written(in->nodeid, w, message + headers);
+	if (w->size > QUEUED_WRITE && !queue_size()) {
+		queue_promise_sent(c, message, w->size + PARTIAL_BLOCKS);
+		return in->len;
+	}
+	queue_promise_write(c, message, w);
+	return 0;
+}
+
 /* Answer a SETATTR of a new file's times or permissions, which cannot fail for its owner, and queue it. */
 static int defer_attributes(struct conn *c, const struct fuse_in_header *in, const struct fuse_setattr_in *set, const unsigned char *message)
 {
@@ -143,7 +155,7 @@ static int defer_attributes(struct conn *c, const struct fuse_in_header *in, con
 	const struct delegation *d = handle ? find(in->nodeid, handle) : NULL;
 	if (!d || d->uid != in->uid || d->gid != in->gid)
 		return 0;
-	if (is_busy(NULL) || !queue_may_promise(PARTIAL_BLOCKS) || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
+	if (!may_promise(PARTIAL_BLOCKS) || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
 	queue_promise_change(c, message, PARTIAL_BLOCKS); /* an ACL may need a block */
 	own_writes_forget();
@@ -172,15 +184,12 @@ static int cancel_close(struct conn *c, const struct fuse_in_header *in, const u
 	return 1;
 }
 
-/* Answer a request if it is delegated. */
+/* Answer any other request if it is delegated. */
 static int answer(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
 {
 	const struct delegation *d;
 	int may_unlock = was_locked[in->nodeid % NODES];
 	switch (in->opcode) {
-	case FUSE_WRITE:
-		d = find(in->nodeid, b->handle);
-		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
 	case FUSE_GETATTR:
 		if (!(b->get.getattr_flags & FUSE_GETATTR_FH))
 			attributes_note_stat(in->nodeid);
@@ -234,7 +243,7 @@ static int revokes_all(const struct fuse_in_header *in, const union body *b)
 }
 
 /* Return whether to ask for a delegation with this request, and complete the description of what is wanted. */
-static int wants_delegation(struct request *r, const union body *b)
+static int wants_delegation(struct request *r, const union body *b, unsigned char *message)
 {
 	switch (r->opcode) {
 	case FUSE_OPEN: case FUSE_OPENDIR: case FUSE_CREATE:
@@ -242,7 +251,12 @@ static int wants_delegation(struct request *r, const union body *b)
 		return 1;
 	case FUSE_WRITE:
 		r->wanted.is_writable = 1;
-		return !(b->write.write_flags & FUSE_WRITE_CACHE) && !find(r->wanted.node, b->handle);
+		if (b->write.write_flags & FUSE_WRITE_CACHE)
+			return 0;
+		if (!bulk_request(r->unique, &b->write))
+			return !find(r->wanted.node, b->handle);
+		fuse_add_flag(message, WANTS_WIDE_WINDOW);
+		return 1;
 	case FUSE_SETLK: case FUSE_SETLKW:
 		for (struct request *other = r->next; other; other = other->next)
 			if (other->wanted.node == r->wanted.node)
@@ -258,7 +272,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	if (!r)
 		abort(); /* without the record, a promise could be queued behind the request */
 	*r = (struct request){requests, c, in->unique, queue_promised(), in->opcode, cache_all_invalidations(mount),
-			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0},
+			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0, 0},
 			      fuse_only_reads(in->opcode, b->open.flags)};
 	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
 	if (wants_names)
@@ -275,7 +289,7 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	requests = r;
 	if (in->opcode != FUSE_READ)
 		other_request_at = now_ms();
-	if (in->uid && wants_delegation(r, b))
+	if (in->uid && wants_delegation(r, b, message))
 		fuse_add_flag(message, WANTS_DELEGATION);
 }
 
@@ -314,14 +328,15 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		sequential_reads_close(in.nodeid, b.handle);
 	if (in.opcode == FUSE_READ && sequential_reads_answer(c, &in, &b.read, message))
 		return 0;
-	int is_answered = answer(c, &in, &b, message);
+	ssize_t unqueued = in.opcode == FUSE_WRITE ? defer_write(c, &in, &b.write, message) : answer(c, &in, &b, message) - 1;
+	int is_answered = unqueued >= 0;
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
 	if (is_answered && !fuse_only_reads(in.opcode, b.open.flags) && in.opcode != FUSE_COPY_FILE_RANGE) /* that was refused */
 		attributes_forget(&in, b.handle, cache_invalidations(mount, in.nodeid));
 	if (is_answered) {
 		queue_flush_if_full();
-		return 0;
+		return unqueued;
 	}
 	if (is_lock)
 		locks_contest(in.nodeid);
@@ -349,18 +364,20 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	return 0;
 }
 
-static void accept_delegation(struct request *r, int is_new, const unsigned char *body, size_t size)
+static void accept_delegation(struct request *r, int is_marked, const unsigned char *body, size_t size)
 {
 	struct delegation d = r->wanted;
 	if (r->opcode == FUSE_CREATE && size >= sizeof(struct fuse_entry_out) + sizeof d.handle) {
 		memcpy(&d.node, body, sizeof d.node);
 		memcpy(&d.handle, body + sizeof(struct fuse_entry_out), sizeof d.handle);
 		d.generation = cache_invalidations(mount, d.node); /* a recall may be missed, but the barrier alone keeps writes in order */
-		if (is_new && r->invalidations == cache_all_invalidations(mount))
+		if (is_marked && r->invalidations == cache_all_invalidations(mount))
 			new_file_created(body, d.handle);
 	} else if ((r->opcode == FUSE_OPEN || r->opcode == FUSE_OPENDIR) && size >= sizeof d.handle) {
 		memcpy(&d.handle, body, sizeof d.handle);
-	} else if (r->opcode != FUSE_WRITE) {
+	} else if (r->opcode == FUSE_WRITE) {
+		d.wide_until = bulk_reply(r->unique, is_marked);
+	} else {
 		return;
 	}
 	handles[d.handle % HANDLES] = d;

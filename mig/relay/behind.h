@@ -9,6 +9,8 @@ enum { IS_ANSWERED = 8 };           /* see fuse_add_flag */
 #define HAS_ATTRIBUTES (1ULL << 59) /* in the unique number of a reply */
 #define SYNC_NUMBER (1ULL << 60)    /* in the unique number of a SYNC, followed by the count that it confirms */
 enum { WINDOW = 1 << 20 };          /* the most disk space that unconfirmed writes may need */
+enum { WIDE_WINDOW = 4 << 20 };     /* likewise for a bulk writer (bulk_writes.c) */
+enum { MAX_WRITE = 1 << 20 };       /* the most data in one WRITE */
 
 enum { PARTIAL_BLOCKS = 8192 }; /* the disk space that a write may need beyond its size */
 
@@ -17,6 +19,7 @@ struct delegation {
 	uint64_t node, handle, owner;
 	uint32_t uid, gid, generation, epoch;
 	int is_writable;
+	long wide_until; /* as now_ms: its writes may use the WIDE_WINDOW */
 };
 
 /* behind.c */
@@ -39,15 +42,21 @@ void queue_flush_if_full(void); /* when half a window is queued or promised */
 size_t queue_take(unsigned char *to, size_t room); /* returns the length; the last message may be incomplete */
 void queue_release_sender(void); /* let the mount's other connections read requests again, if nothing is queued or unconfirmed */
 uint64_t queue_promised(void);   /* the count for queue_confirm that covers the promises so far */
-int queue_may_promise(size_t cost);
+uint64_t queue_unconfirmed(void);
 unsigned char *queue_promise(struct conn *c, const unsigned char *message, size_t cost);
 void queue_promise_change(struct conn *c, const unsigned char *message, size_t cost); /* it must not be lost with the mount */
 void queue_promise_write(struct conn *c, const unsigned char *message, const struct fuse_write_in *w); /* likewise */
+void queue_promise_sent(struct conn *c, unsigned char *message, size_t cost); /* likewise, but the queue is empty and the caller sends it */
 void queue_promise_close(struct conn *c, const unsigned char *message, size_t cost, uint64_t handle);  /* a RELEASE that may be cancelled */
 uint64_t queue_last_close(void); /* the handle of that, while it is last in the queue; else 0 */
 void queue_cancel_close(void);
 void queue_confirm(uint64_t count);
 void queue_notify(int fd, int for_all); /* close fd when the writes so far, or all promises, are confirmed */
+
+/* bulk_writes.c */
+int bulk_may_promise(const struct delegation *d, const struct fuse_write_in *w); /* whether the window has room for it */
+int bulk_request(uint64_t unique, const struct fuse_write_in *w); /* it goes to home; returns whether to ask for the wide window */
+long bulk_reply(uint64_t unique, int is_granted);                 /* returns the delegation's wide_until */
 
 /* file_readahead.c; epoch: changes when all that was executed ahead is revoked */
 struct answer;

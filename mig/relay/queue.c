@@ -131,9 +131,9 @@ uint64_t queue_promised(void)
 	return promised;
 }
 
-int queue_may_promise(size_t cost)
+uint64_t queue_unconfirmed(void)
 {
-	return promised - confirmed + cost <= WINDOW;
+	return promised - confirmed;
 }
 
 unsigned char *queue_promise(struct conn *c, const unsigned char *message, size_t cost)
@@ -163,7 +163,7 @@ static int coalesce(struct conn *c, const struct fuse_write_in *w, const unsigne
 	if (!at)
 		return 0;
 	memcpy(&last, at, sizeof last);
-	if (last.w.fh != w->fh || last.w.offset + last.w.size != w->offset || last.w.flags != w->flags)
+	if (last.w.fh != w->fh || last.w.offset + last.w.size != w->offset || last.w.flags != w->flags || last.w.size + w->size > MAX_WRITE)
 		return 0;
 	queue_append(c, data, w->size);
 	last.in.len += w->size, last.w.size += w->size;
@@ -178,6 +178,13 @@ void queue_promise_write(struct conn *c, const unsigned char *message, const str
 	if (!coalesce(c, w, message + sizeof(struct fuse_in_header) + sizeof *w))
 		last_write = queue_promise(c, message, PARTIAL_BLOCKS);
 	written = promised += w->size;
+}
+
+void queue_promise_sent(struct conn *c, unsigned char *message, size_t cost)
+{
+	fuse_add_flag(message, IS_ANSWERED);
+	sender = c, written = promised += cost;
+	queue_flush();
 }
 
 void queue_promise_close(struct conn *c, const unsigned char *message, size_t cost, uint64_t handle)
@@ -217,6 +224,8 @@ void queue_confirm(uint64_t count)
 	for (struct conn *c = all; c; c = c->next)
 		if (c->ticket && c->ticket <= confirmed)
 			c->ticket = 0, c->again = 1;
+	if (sender && sender->plain_in)
+		sender->again = 1; /* see bulk_is_full */
 	if (waiter.count <= confirmed)
 		wake_waiter();
 	queue_release_sender();

@@ -168,6 +168,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n); /* as c
 size_t behind_reply(struct conn *c, unsigned char *message, size_t n);   /* as cache_reply, which it calls; 0: not for the kernel */
 int behind_timeout(const struct conn *c);                                /* as cache_timeout */
 size_t behind_overdue(struct conn *c, unsigned char *to, size_t room);   /* as cache_overdue, but the last message may be incomplete */
+int bulk_is_full(const struct conn *c);    /* whether the mount's requests must wait in the kernel until home confirms more writes */
 void behind_output(struct conn *c);        /* data or EOF was just read from the owner */
 
 /* file_readahead.c */

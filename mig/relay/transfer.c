@@ -97,6 +97,8 @@ static int read_plain(struct conn *c)
 	size_t held = own ? 0 : output_order_take(c, to);
 	if (!own && !held && c->fuse == FUSE && output_order_next() && behind_excludes(output_order_next()))
 		return 0; /* more promises would keep that connection waiting */
+	if (!own && !held && bulk_is_full(c))
+		return 0;
 	if (!held && c->is_held)
 		return 0; /* packets and frames stay in order */
 	ssize_t n = own || held ? (ssize_t)(own + held) : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);

@@ -20,8 +20,11 @@ log = logging.getLogger(__name__)
 
 SIZE = 2 * p.WINDOW
 """Bytes in one reserve.  The second half is for the file system's metadata, and for what others take when a part is freed."""
+WIDE_SIZE = p.WIDE_WINDOW + SIZE
+"""The same for the wide window."""
 MIN_FREE = 8 * SIZE
 """Bytes that must be free on a file system for a reserve to be made."""
+MIN_FREE_TO_WIDEN = 8 * WIDE_SIZE
 MAX_RESERVES = 4
 RETRY_S = 10.0
 """Seconds for which no reserve is made after a failure, or after space has run out."""
@@ -50,6 +53,7 @@ class SpaceReserves:
     def __init__(self) -> None:
         self._fds: dict[Account, int] = {}
         self._retry_at: dict[Account, float] = {}  # monotonic
+        self._is_wide: dict[Account, bool] = {}  # of the reserves that were to be widened
         self._is_spent = False
 
     def cover(self, account: Account, directory: Callable[[], int]) -> bool:
@@ -70,6 +74,12 @@ class SpaceReserves:
             self._retry_at[account] = time.monotonic() + RETRY_S
         return account in self._fds
 
+    def widen(self, account: Account) -> bool:
+        """Return whether the reserve that :meth:`cover` has just confirmed suffices for the wide window, and try once to enlarge it."""
+        if account not in self._is_wide:
+            self._is_wide[account] = _enlarge(self._fds[account])
+        return self._is_wide[account]
+
     def spend(self, size: int) -> bool:
         """Free enough of each reserve for a write of ``size`` bytes.  Returns False if nothing is left."""
         self._is_spent = True
@@ -80,7 +90,7 @@ class SpaceReserves:
 
     def release(self) -> bool:
         """Free all reserves, and return whether there were any."""
-        fds, self._fds, self._is_spent = self._fds, {}, False
+        fds, self._fds, self._is_wide, self._is_spent = self._fds, {}, {}, False
         for account, fd in fds.items():
             os.close(fd)
             self._retry_at[account] = time.monotonic() + RETRY_S
@@ -105,3 +115,14 @@ def _allocate(account: Account, directory: int) -> int:
         os.close(fd)
         raise
     return fd
+
+
+def _enlarge(fd: int) -> bool:
+    try:
+        if (space := os.fstatvfs(fd)).f_bavail * space.f_frsize < MIN_FREE_TO_WIDEN:
+            return False
+        syscalls.fallocate(fd, 0, 0, WIDE_SIZE)
+    except OSError as e:  # a quota; what was allocated is freed with the reserve
+        log.debug("bulk writes wait for home: %s", e)
+        return False
+    return True

@@ -77,8 +77,11 @@ class WriteBehindLayer:
                 r.unique |= p.CACHEABLE
         return reply
 
-    def _delegate(self, r: Request, handle: int) -> None:
-        """Mark the reply to ``r`` if the host may close ``handle`` by itself, and write to it if it is writable."""
+    def _delegate(self, r: Request, handle: int, *, widen: bool = False) -> None:
+        """Mark the reply to ``r`` if the host may close ``handle`` by itself, and write to it if it is writable.
+
+        ``widen``: also mark it if those writes may use the wide window.
+        """
         self.is_wanted = True  # first, so that a concurrent lock request either prevents the delegation or revokes it
         if not self._is_allowed():
             return
@@ -91,6 +94,8 @@ class WriteBehindLayer:
             with self._lock:
                 if account[1] != r.uid or not self._reserves.cover(account, partial(self._top_directory, f.node)):
                     return
+                if widen and self._reserves.widen(account):
+                    r.unique |= p.CACHEABLE
         r.unique |= p.DELEGATED
 
     def may_delegate_locks(self, handle: int) -> bool:
@@ -121,7 +126,7 @@ class WriteBehindLayer:
             return reply
         if (done := p.WRITE_OUT.unpack(reply)[0]) == size:
             if r.cache & p.WANTS_DELEGATION:
-                self._delegate(r, handle)
+                self._delegate(r, handle, widen=bool(r.cache & p.WANTS_WIDE_WINDOW))
         elif self._release_space(r) and not self._is_bound(handle):
             try:
                 done += _write_once(inner, _rest(r, done))

@@ -99,6 +99,7 @@ def kinds(size: Size) -> dict[str, str]:
         f"read {size.files:,} small files": "cksum samples/* > sums",
         f"gzip {size.files:,} small files": "gzip -kf samples/*; rm samples/*.gz",
         f"read {size.mib} MiB": "cksum large",
+        f"write {size.mib} MiB": f"dd if=/dev/zero of=written bs=1M count={size.mib} status=none; rm written",
         f"append to a log {size.files:,} times": f'rm -f steps; for i in $(seq {size.files}); do echo "step $i" >> steps; done',
         f"find among {10 * size.files:,} files": "find frames -name '*.tmp'",
         f"du of {10 * size.files:,} files": "du -s frames",
