@@ -19,6 +19,7 @@ SOURCES = {
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c", "mosrun_start.c", "mosrun.h"),
     "step-start": ("step_start.c", "mosrun_start.c", "mosrun.h"),
+    "locks.so": ("homefs/locks/owner_thread.c",),
     "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
     "sandbox.so": ("sandbox/preload.c",),
     "shim.so": ("criu/shim.c", "criu/as_owner.c", "criu/job_control.c"),

@@ -205,6 +205,7 @@ class HeldLock(TypedDict):
     mount: str
     shown: NotRequired[int]  # the inode's number on the guest's host; missing: an older home has one for both
     at: NotRequired[list[int]]  # pid and descriptor of the open file that holds it at home; missing: an older home released it
+    thread: NotRequired[list[int]]  # the socket and ID of that process's thread that owns it; missing: the open file owns it
 
 
 @record()

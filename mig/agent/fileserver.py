@@ -17,11 +17,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import select
 import signal
 import socket
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 
 from mig import logs, process_names, spawn, standby, timeouts, wire
 from mig.agent.resources.fileserver_queries import QueryClient
@@ -31,13 +33,14 @@ from mig.homefs import parking
 from mig.homefs.callers import default_answer
 from mig.homefs.coherence.mappings import never_mapped
 from mig.homefs.guest import Guest
+from mig.homefs.locks import owner_thread
 from mig.homefs.locks.killed_cell import never_dying
 from mig.homefs.locks.wait import allow_interrupts
 from mig.homefs.protocol import TOKEN_SIZE
 from mig.homefs.reopen import refused
 from mig.homefs.server import HomeServer
 from mig.homefs.special.service_sockets import no_proxies
-from mig.kernel import libc, openers
+from mig.kernel import libc, openers, syscalls
 from mig.kernel.ready import readable
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
@@ -241,6 +244,8 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's, meant for the guest
     logs.to_stderr(who="file server")
     logs.about("")  # it outlasts the move for which it was started
+    with contextlib.suppress(OSError):  # reported when the guest takes a lock
+        owner_thread.library()  # later, its open could wait for this process (mig.homefs.coherence.contents)
     is_view = "--view-root-fd" in fds
     root = View(fds["--view-namespace-fd"], fds["--view-root-fd"]).mount_privately() if is_view else given.get("--root", "/")
     allow_interrupts()
@@ -270,6 +275,8 @@ def main() -> None:
         links.start()
     control = socket.socket(fileno=fds["--control-fd"])
     control.set_inheritable(False)
+    is_ending = partial(syscalls.poll, control.fileno(), select.POLLRDHUP, 0)
+    owner_thread.survive_signals(is_ending, partial(server.listener.warn, unreliable=False))
     recorder = Recorder(server)
     listener = ClientListener(server, given["--listen"])
     wire.send(control, **f.Listening(port=listener.port).to_map())

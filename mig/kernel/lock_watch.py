@@ -12,7 +12,7 @@ import fcntl
 import logging
 import os
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from mig.kernel import filelocks, procfs, tracepoints
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, Lock
@@ -27,26 +27,28 @@ _PAGES = 16
 """Room for some 500 hits. The frozen owner causes up to four for each range, and the filter omits those of this process."""
 _File = tuple[int, int]
 """A device and an inode number, as the tracepoint shows them."""
+Place = tuple[int, int]
+"""A process or thread, and its descriptor that has a lock."""
 
 
 class LockWatch:
-    """A watch on the write locks among ``locks``, each with the descriptor of process ``holder`` that has it now.
+    """A watch on the write locks among ``locks``, each with the process and descriptor that have it now.
 
-    The locks that this process and ``owner`` take do not count. If the watch cannot be set up, ``failure`` is a warning for the user. Many
-    files share an event, because the kernel evaluates the filters of all events at each hit.
+    The locks that this process and ``owners`` take do not count. If the watch cannot be set up, ``failure`` is a warning for the user.
+    Many files share an event, because the kernel evaluates the filters of all events at each hit.
     """
 
-    def __init__(self, holder: int, locks: Iterable[tuple[int, Lock]], owner: int) -> None:
-        ranges = [(fd, lock) for fd, lock in locks if lock[0] == F_WRLCK]
+    def __init__(self, locks: Iterable[tuple[int, int, Lock]], owners: Collection[int]) -> None:
+        ranges = [((pid, fd), lock) for pid, fd, lock in locks if lock[0] == F_WRLCK]
         self.failure = ""
-        self._owner = owner
-        self._paths = {fd: procfs.readlink(f"/proc/{holder}/fd/{fd}") for fd in dict(ranges)}  # of those that are still watched
-        self._breached: set[int] = set()
-        self._recorders: list[tuple[Recorder, dict[int, _File]]] = []
+        self._owners = owners
+        self._paths = {(pid, fd): procfs.readlink(f"/proc/{pid}/fd/{fd}") for pid, fd in dict(ranges)}  # of those that are still watched
+        self._breached: set[Place] = set()
+        self._recorders: list[tuple[Recorder, dict[Place, _File]]] = []
         if not ranges:
             return
         try:
-            files = {fd: _file(holder, fd) for fd in self._paths}
+            files = {fd: _file(*fd) for fd in self._paths}
             with _global_pid() as own:
                 for some in (ranges[at : at + _RANGES] for at in range(0, len(ranges), _RANGES)):
                     condition = _condition(((files[fd], lock) for fd, lock in some), own)
@@ -57,7 +59,7 @@ class LockWatch:
             self.failure = f"its home cannot check that {what} stays exclusive during a move ({e}); run mosctl doctor there"
             log.warning("%s", self.failure)
 
-    def finish(self, fds: Iterable[int] | None = None) -> list[str]:
+    def finish(self, fds: Iterable[Place] | None = None) -> list[str]:
         """Stop watching these descriptors, or all. Return a message for each of whose locks another process has got a part, and for each
         overflow of a buffer that may hide this.
         """
@@ -68,10 +70,10 @@ class LockWatch:
         breached = [path for fd, path in ended.items() if fd in self._breached]
         return [f"another process got a part of its write lock on {path} during a move" for path in breached] + overflows
 
-    def _read(self, recorder: Recorder, files: dict[int, _File]) -> str:
+    def _read(self, recorder: Recorder, files: dict[Place, _File]) -> str:
         """Record the new breaches. Return a message if some may be missing, or else ""."""
         hits, is_overrun = recorder.take()
-        for device, inode in {hit.values for hit in hits if hit.pid != self._owner}:  # only their low 32 bits
+        for device, inode in {hit.values for hit in hits if hit.pid not in self._owners}:  # only their low 32 bits
             self._breached.update(fd for fd, file in files.items() if not (file[0] ^ device | file[1] ^ inode) & 0xFFFFFFFF)
         if not is_overrun or not (unsure := (files.keys() & self._paths.keys()) - self._breached):
             return ""

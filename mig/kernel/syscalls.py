@@ -200,6 +200,14 @@ def ofd_lock(fd: int, command: int, kind: int, start: int, length: int) -> tuple
     return lk.l_type, lk.l_start, lk.l_len, lk.l_pid
 
 
+def poll(fd: int, events: int, seconds: float = -1) -> bool:
+    """Wait for ``events`` or a hangup of ``fd``. Return False at the timeout, or at a signal, after which ``select.poll`` would retry."""
+    ready = _libc.poll((c_int * 2)(fd, events), c_long(1), int(seconds * 1000))
+    if ready < 0 and ctypes.get_errno() != errno.EINTR:
+        _fail()
+    return bool(ready > 0)
+
+
 def open_in_root(directory: int, path: str, flags: int) -> int:
     """open(2) of an existing file as if ``directory`` were the root: no link and no ``..`` leads out of it (Linux 5.6)."""
     return _openat2(directory, os.fsencode(path), flags, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS)

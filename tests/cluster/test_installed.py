@@ -116,7 +116,8 @@ def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
         assert done.returncode == (done.stdout != "nothing is missing\n")
         return done.stdout
 
-    names = "deputy, deputy-reverse, deputy-spawn, mig-cell, mospam, mosrun, step-start, pump.so, sandbox.so, shim.so, pages.so, relay"
+    names = "deputy, deputy-reverse, deputy-spawn, mig-cell, mospam, mosrun, step-start, "
+    names += "locks.so, pump.so, sandbox.so, shim.so, pages.so, relay"
     assert f"compiled helpers: {names}" in missing()
     remedy = f"(run `{mosctl} setup`)"
     assert f"FAIL relay: {libexec}/relay is missing {remedy}" in run(mosctl, "doctor").stdout

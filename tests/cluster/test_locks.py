@@ -262,3 +262,15 @@ def test_a_lock_that_a_mapping_from_before_a_move_would_keep_causes_a_warning(la
         s.move("n2")
         s.do(f"{then}; import time; time.sleep(1); os.unlink(f.name)")
         assert s.end() == 0 and ("its mapping would have kept" in s.last_words()) == warns
+
+
+def test_programs_at_home_see_a_process_as_the_holder_of_its_record_lock(lab: Any) -> None:
+    """They may signal it, and kill(-1) would reach all their user's processes."""
+    with servant(lab, 1000) as s:
+        s.do(f"import fcntl; f = open('/tmp/holder-{s.pid}', 'w+'); fcntl.lockf(f, fcntl.LOCK_EX)")
+        ask = f"struct.unpack('hhqqi4x', fcntl.fcntl(open('/tmp/holder-{s.pid}'), fcntl.F_GETLK, {WHOLE}))[-1]"
+        for to, name in (("n2", "mig-fileserver"), ("home", "python")):
+            s.move(to)
+            command = ["python3", "-Sc", f"import fcntl, struct; print(open('/proc/%d/comm' % {ask}).read())"]
+            lab.wait_for(lambda command=command, name=name: lab.run("n1", command, 1000).stdout.startswith(name))
+        s.do("os.unlink(f.name)")

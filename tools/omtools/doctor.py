@@ -56,6 +56,7 @@ def diagnose() -> list[Check]:
         _program("deputy-reverse", "children of guests move only with their guest"),
         _program("deputy-spawn", "children of guests are not shown at home"),
         _program("mig-cell"),
+        _program("locks.so", "programs at home see PID -1 as the holder of a guest's record locks"),
         _program("pump.so"),
         _program("relay"),
         _program("pages.so"),

@@ -1,7 +1,7 @@
 """Transfer a guest's locks from home's file server to its restored processes when it returns home.
 
 Other processes may be waiting for these locks and must not get them in between. So the locks are transferred directly from duplicates of
-the file server's open file descriptions, after the commit and while the guest is still frozen.
+the file server's open file descriptions, or from its threads that own them, after the commit and while the guest is still frozen.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from mig.deputy.release_locks import OwnLocks
 from mig.deputy.remote_syscalls import injecting
 from mig.errors import MigError
 from mig.homefs.locks import handover
+from mig.homefs.locks.owner_thread import Connection
 from mig.kernel import as_owner, filelocks, libc, pidfd, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import held_off, pass_flock
-from mig.kernel.lock_watch import LockWatch
+from mig.kernel.lock_watch import LockWatch, Place
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.migration.home_locks import check_handover
 from mig.model import HeldLock
@@ -40,12 +41,26 @@ POLL_S = 0.0005
 
 @dataclass(frozen=True)
 class LockTransfer:
-    """One lock to transfer. ``fd`` duplicates the file server's description that holds it; ``taker`` is the in-cell PID and descriptor."""
+    """One lock to transfer. ``fd`` duplicates the file server's description that holds it; ``taker`` is the in-cell PID and descriptor.
+
+    If a ``thread`` of the file server owns the lock, it does so through its descriptor ``thread_fd``.
+    """
 
     fd: int
     lock: Lock
     flag: int
     taker: tuple[int, int]
+    thread: Connection | None = None
+    thread_fd: int = -1
+
+    @property
+    def place(self) -> Place:
+        """The process or thread, and its descriptor, for which /proc shows the lock."""
+        return (self.thread.tid, self.thread_fd) if self.thread else (os.getpid(), self.fd)
+
+    def set(self, lock: Lock) -> None:
+        """Downgrade or release a part of the record lock at the file server."""
+        self.thread.set(lock) if self.thread else handover.take(self.fd, *lock)
 
 
 class HomeLocks:
@@ -54,6 +69,8 @@ class HomeLocks:
     def __init__(self, img: str = "", rows: Collection[HeldLock] = (), owner: as_owner.Owner = None) -> None:
         """Match the file server's locks ``rows`` with those in the images ``img``, and remove them there so that CRIU skips them."""
         self._transfers: list[LockTransfer] = []
+        self._threads: dict[int, tuple[Connection, int]] = {}  # by ID, with the descriptor that has its locks
+        self._servers: set[int] = set()
         self.lost: list[str] = []
         """A sentence for each lock whose handover failed."""
         self.warning = ""
@@ -71,18 +88,30 @@ class HomeLocks:
                 continue
             rows.remove(row)
             lock = (e.type, e.start, filelocks.last(e.start, e.length))
-            self._transfers.append(LockTransfer(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
+            self._transfers.append(LockTransfer(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd), *self._thread(row)))
         try:
-            check_handover((os.getpid(), p.fd, p.lock) for p in self._transfers if p.flag != FL_FLOCK)
+            check_handover((*p.place, p.lock) for p in self._transfers if p.flag != FL_FLOCK)
         except MigError:
             self.close()
             raise
         images.write_locks(img, left)
         for r in rows:
             log.warning("a lock of the guest's has no descriptor any more: %s", r)
-            fd = libc.pidfd_getfd(*r["at"])
-            handover.release(fd, flock=r["kind"] == "flock")  # CRIU may have to take another one of that file
-            os.close(fd)
+            if thread := self._thread(r)[0]:  # CRIU may have to take another one of that file
+                thread.set((sc.F_UNLCK, r["start"], filelocks.last(r["start"], r["len"])))
+            else:
+                with pidfd.borrowed(*r["at"]) as fd:
+                    handover.release(fd, flock=r["kind"] == "flock")
+
+    def _thread(self, row: HeldLock) -> tuple[Connection | None, int]:
+        """Return the file server's thread that owns this lock, if there is one, and its descriptor."""
+        if "thread" not in row:
+            return None, -1
+        server, (fd, tid) = row["at"][0], row["thread"]
+        if tid not in self._threads:
+            self._servers.add(server)
+            self._threads[tid] = Connection.borrow(server, fd, tid), next(iter(filelocks.records(tid)), -1)
+        return self._threads[tid]
 
     @property
     def inner(self) -> bool:
@@ -107,8 +136,8 @@ class HomeLocks:
     @contextlib.contextmanager
     def _watching(self, records: list[LockTransfer], pid: int) -> Iterator[None]:
         """Add to :attr:`lost` if another process gets a part of the write locks among ``records`` while they pass to ``pid``."""
-        ours = {p.taker: p.fd for p in records}
-        watch = LockWatch(os.getpid(), [(ours[p.taker], p.lock) for p in records], pid)
+        ours = {p.taker: p.place for p in records}
+        watch = LockWatch([(*ours[p.taker], p.lock) for p in records], {pid, *self._servers})
         self.warning = self.warning or watch.failure
         try:
             yield
@@ -163,15 +192,18 @@ class HomeLocks:
         for p in self._transfers:
             os.close(p.fd)
         self._transfers.clear()
+        while self._threads:
+            self._threads.popitem()[1][0].requests.close()
 
 
 def _transfer(p: LockTransfer, pid: int) -> None:
     theirs = libc.pidfd_getfd(pid, p.taker[1])
     try:
-        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
+        if not p.thread and libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
             return  # it shares this description with processes at home, and has got it back with its lock
         if p.flag != FL_FLOCK:
-            handover.pass_record(p.lock, p.fd, theirs)
+            both = filelocks.may_read("self", p.fd) and filelocks.may_read("self", theirs)
+            filelocks.pass_on(p.lock, p.set, lambda k: handover.take(theirs, *k), reads=both)
         elif not pass_flock(p.fd, theirs, p.lock[0]):
             _regain_flock(p, theirs)
     finally:
@@ -192,7 +224,7 @@ def _regain_flock(p: LockTransfer, theirs: int) -> NoReturn:
 
 def _transfer_record(p: LockTransfer, heir: OwnLocks) -> None:
     both = heir.reads and filelocks.may_read("self", p.fd)
-    filelocks.pass_on(p.lock, lambda k: handover.take(p.fd, *k), lambda k: _wait_for(p, lambda: heir.set(k)), reads=both)
+    filelocks.pass_on(p.lock, p.set, lambda k: _wait_for(p, lambda: heir.set(k)), reads=both)
 
 
 def _wait_for(p: LockTransfer, take: Callable[[], None]) -> None:

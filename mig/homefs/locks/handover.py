@@ -2,7 +2,7 @@
 
 The source of a move is a frozen process at home or a mount whose guest is frozen.  Its locks are recorded as :class:`OldLocks`.  When
 the restore requests the same locks, each new owner (the *heir*) takes over the old description.  Home's kernel sees no change, so no
-waiter gets in between.
+waiter gets in between.  If a thread owns the locks (:mod:`.owner_thread`), it goes with the description.
 
 Only the POSIX record locks of a frozen process at home belong to no description.  They are *promised* to the restored copy, which
 acquires them as soon as the process releases them.
@@ -15,21 +15,25 @@ import fcntl
 import os
 import threading
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Protocol
 
 from mig import timeouts
 from mig.homefs.guest import Key
 from mig.homefs.locks.killed_cell import describe_freed_locks
+from mig.homefs.locks.owner_thread import OwnerThread
 from mig.homefs.locks.ranges import WHOLE, conflict, without
 from mig.kernel import filelocks, libc
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import LAST, Lock, last, length
-from mig.kernel.lock_watch import LockWatch
+from mig.kernel.lock_watch import LockWatch, Place
 
 FLOCK = {sc.F_RDLCK: fcntl.LOCK_SH, sc.F_WRLCK: fcntl.LOCK_EX, sc.F_UNLCK: fcntl.LOCK_UN}
+KernelOwner = int | OwnerThread
+"""What owns a lock in home's kernel: the description of a descriptor, or a thread."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,7 +41,7 @@ class Holder:
     """A process or open file of the guest that holds locks on one file, and the description that holds them at home.
 
     ``fd`` is our duplicate of that description.  ``old``: the locks inherited in the current move.  ``shared``: processes at home had
-    the description too, and while they do, the guest's close does not unlock.
+    the description too, and while they do, the guest's close does not unlock.  ``thread`` owns the locks in place of the description.
     """
 
     key: Key
@@ -47,22 +51,28 @@ class Holder:
     held: list[Lock] = field(default_factory=list)
     old: OldLocks | None = None
     shared: bool = False
+    thread: OwnerThread | None = None
+
+    @property
+    def owner(self) -> KernelOwner:
+        """What owns these locks in home's kernel."""
+        return self.thread or self.fd
 
     def release(self, guest: GuestLocks) -> None:
         """Release all locks of this holder and close its descriptor."""
         if self.old is not None:
             self.old.heir = None  # the end of the move decides about it
-        elif not (self.shared and guest.stays(self.fd)):
-            release(self.fd, flock=self.flock)
-        os.close(self.fd)
+        elif self.thread.is_shared if self.thread else not (self.shared and guest.stays(self.fd)):
+            release(self.owner, flock=self.flock)
+        close(self)
 
 
 @dataclass(slots=True, eq=False)
 class OldLocks:
     """The locks that one description or frozen process holds on a file at the source of a move.
 
-    ``fd`` is our duplicate of the description, or -1 for a process.  ``shared``: as in :class:`Holder`.  ``promised``: those of a
-    process's locks that the copy has requested.
+    ``fd`` is our duplicate of the description, or -1 for a process.  ``shared`` and ``thread``: as in :class:`Holder`.
+    ``promised``: those of a process's locks that the copy has requested.
     """
 
     key: Key
@@ -70,25 +80,31 @@ class OldLocks:
     held: list[Lock]
     fd: int = -1
     shared: bool = False
+    thread: OwnerThread | None = None
     heir: Holder | None = None
     promised: list[Lock] = field(default_factory=list)
+
+    @property
+    def owner(self) -> KernelOwner:
+        """What owns these locks in home's kernel."""
+        return self.thread or self.fd
 
     @classmethod
     def of(cls, h: Holder) -> OldLocks:
         """Return a snapshot of the locks of ``h``, with a duplicate of its descriptor."""
-        return cls(h.key, h.flock, list(h.held), os.dup(h.fd), h.shared)
+        return cls(h.key, h.flock, list(h.held), os.dup(h.fd), h.shared, h.thread and h.thread.share())
 
     def unlock(self, ranges: Iterable[Lock]) -> None:
         """Unlock ``ranges`` on the old description."""
         for _, start, end in ranges:
-            release(self.fd, start, end, flock=self.flock)
+            release(self.owner, start, end, flock=self.flock)
 
     def take_again(self) -> int:
         """Reacquire all recorded locks, and return how many of them another process has taken meanwhile."""
         lost = 0
         for lock in self.held:
             try:
-                take(self.fd, *lock, flock=self.flock)
+                take(self.owner, *lock, flock=self.flock)
             except BlockingIOError:
                 lost += 1
         return lost
@@ -119,7 +135,7 @@ class GuestLocks:
     def __init__(self, warn: Warn) -> None:
         self.warn = warn
         self._watches: list[LockWatch] = []
-        self._watched: dict[Key, list[tuple[LockWatch, int, list[Lock]]]] = {}  # with the original's descriptor and locks
+        self._watched: dict[Key, list[tuple[LockWatch, Place, list[Lock]]]] = {}  # with the original's descriptor and locks
         self.lock = threading.RLock()
         self.originals: frozenset[int] = frozenset()
         """Processes at home whose record locks the guest's copy is promised."""
@@ -169,18 +185,18 @@ class GuestLocks:
 
     def _watch(self, pid: int) -> None:
         records = filelocks.records(pid)
-        self._watches.append(watch := LockWatch(pid, ((fd, lock) for fd, locks in records.items() for lock in locks), pid))
+        self._watches.append(watch := LockWatch(((pid, fd, lock) for fd, locks in records.items() for lock in locks), [pid]))
         for fd, locks in records.items():
-            self._watched.setdefault(libc.identity(f"/proc/{pid}/fd/{fd}"), []).append((watch, fd, locks))
+            self._watched.setdefault(libc.identity(f"/proc/{pid}/fd/{fd}"), []).append((watch, (pid, fd), locks))
 
     def before_release(self, key: Key, start: int = 0, end: int = LAST) -> None:
         """End the watches on a range that the guest is about to unlock or downgrade.  The caller must hold :attr:`lock`."""
-        for watch, fd, locks in self._watched.get(key, ()):
+        for watch, place, locks in self._watched.get(key, ()):
             if conflict(locks, sc.F_RDLCK, start, end):
-                self._finish(watch, [fd])
+                self._finish(watch, [place])
 
-    def _finish(self, watch: LockWatch, fds: list[int] | None = None) -> None:
-        for breach in watch.finish(fds):
+    def _finish(self, watch: LockWatch, places: list[Place] | None = None) -> None:
+        for breach in watch.finish(places):
             self.warn(breach, unreliable=True)
 
     def _end_watches(self) -> None:
@@ -233,7 +249,7 @@ class GuestLocks:
     def commit_move(self) -> None:
         """Commit the move: release the old locks that the copy did not inherit or has since unlocked."""
         # without an heir it has come home, where it may have got the very description back (mig.cell.restore.file_offsets)
-        shared = self._elsewhere([o.fd for o in self._old if o.fd >= 0 and (self.originals or o.heir is None)])
+        shared = self._elsewhere([o.fd for o in self._old if o.fd >= 0 and not o.thread and (self.originals or o.heir is None)])
         with self.lock:
             for o in self._old:
                 o.shared |= o.fd in shared
@@ -299,13 +315,13 @@ class GuestLocks:
         found = [o for o in self._old if o.key == heir.key and o.flock == heir.flock and o.fd >= 0 and o.heir is None and lock in o.held]
         if found:
             old = min(found, key=lambda o: len(o.held))
-            old.heir, heir.old, heir.fd = heir, old, os.dup(old.fd)
+            old.heir, heir.old, heir.fd, heir.thread = heir, old, os.dup(old.fd), old.thread and old.thread.share()
 
-    def pass_over(self, key: Key, lock: Lock, fd: int) -> bool:
-        """Transfer ``lock`` to ``fd`` from an old description whose heir does not hold it.  Returns whether there was one."""
+    def pass_over(self, key: Key, lock: Lock, new: KernelOwner) -> bool:
+        """Transfer ``lock`` to ``new`` from an old description whose heir does not hold it.  Returns whether there was one."""
         for o in self._old:
             if o.key == key and not o.flock and o.fd >= 0 and lock in o.held and lock not in (o.heir.held if o.heir else []):
-                pass_record(lock, o.fd, fd)
+                pass_record(lock, o.owner, new)
                 return True
         return False
 
@@ -325,49 +341,67 @@ def _merge(new: Iterable[OldLocks], known: Sequence[OldLocks]) -> list[OldLocks]
     """
     me, others = os.getpid(), []
     for o in new:
-        alike = (k for k in known if (k.key, k.flock) == (o.key, o.flock))
-        if (same := next((k for k in alike if libc.kcmp(me, me, libc.KCMP_FILE, k.fd, o.fd) == 0), None)) is None:
+        alike = (k for k in known if (k.key, k.flock, k.thread) == (o.key, o.flock, o.thread))
+        if (same := next((k for k in alike if k.thread or libc.kcmp(me, me, libc.KCMP_FILE, k.fd, o.fd) == 0), None)) is None:
             others.append(o)
         else:
             same.held += [lock for lock in o.held if lock not in same.held]
-            os.close(o.fd)
+            close(o)
     return others
 
 
 def _close(old: Iterable[OldLocks]) -> None:
     for o in old:
-        if o.fd >= 0:
-            os.close(o.fd)
+        close(o)
 
 
-def take(fd: int, kind: int, start: int, end: int, *, flock: bool = False, wait: bool = False) -> None:
-    """Acquire a lock on the description ``fd``.  Raises ``BlockingIOError`` on a conflict, or ``InterruptedError`` while waiting."""
-    if flock:
-        sc.flock(fd, FLOCK[kind] | (0 if wait else fcntl.LOCK_NB))
+def close(locks: Holder | OldLocks) -> None:
+    """Give up the references to a description and thread, if there are any.  The last one releases the locks."""
+    if locks.thread:
+        locks.thread.close()
+    if locks.fd >= 0:
+        os.close(locks.fd)
+
+
+def duplicate(owner: KernelOwner) -> tuple[KernelOwner, Callable[[], None]]:
+    """Return another reference to ``owner``, and the function that gives it up."""
+    if isinstance(owner, OwnerThread):
+        return owner.share(), owner.close
+    return (fd := os.dup(owner)), partial(os.close, fd)
+
+
+def take(owner: KernelOwner, kind: int, start: int, end: int, *, flock: bool = False, wait: bool = False) -> None:
+    """Acquire a lock for ``owner``.  Raises ``BlockingIOError`` on a conflict, or ``InterruptedError`` while waiting."""
+    if isinstance(owner, OwnerThread):
+        (owner.wait if wait else owner.set)((kind, start, end))
+    elif flock:
+        sc.flock(owner, FLOCK[kind] | (0 if wait else fcntl.LOCK_NB))
     else:
-        sc.ofd_lock(fd, sc.F_OFD_SETLKW if wait else sc.F_OFD_SETLK, kind, start, length(start, end))
+        sc.ofd_lock(owner, sc.F_OFD_SETLKW if wait else sc.F_OFD_SETLK, kind, start, length(start, end))
 
 
-def release(fd: int, start: int = 0, end: int = LAST, *, flock: bool = False) -> None:
-    """Unlock a range, or with ``flock`` the whole file, on the description ``fd``."""
-    take(fd, sc.F_UNLCK, start, end, flock=flock)
+def release(owner: KernelOwner, start: int = 0, end: int = LAST, *, flock: bool = False) -> None:
+    """Unlock a range of ``owner``, or with ``flock`` the whole file."""
+    take(owner, sc.F_UNLCK, start, end, flock=flock)
 
 
-def kernel_conflict(fd: int, lock: Lock) -> tuple[Lock, int]:
-    """Return the lock in home's kernel that conflicts with ``lock`` on ``fd``, and its PID; (F_UNLCK, …) if there is none."""
-    kind, start, size, pid = sc.ofd_lock(fd, sc.F_OFD_GETLK, lock[0], lock[1], length(*lock[1:]))
+def kernel_conflict(owner: KernelOwner, lock: Lock) -> tuple[Lock, int]:
+    """Return the lock in home's kernel that conflicts with ``lock`` for ``owner``, and its PID; (F_UNLCK, …) if there is none."""
+    if isinstance(owner, OwnerThread):
+        return owner.test(lock)
+    kind, start, size, pid = sc.ofd_lock(owner, sc.F_OFD_GETLK, lock[0], lock[1], length(*lock[1:]))
     return (kind, start, last(start, size)), pid
 
 
-def pass_record(lock: Lock, old: int, new: int) -> None:
-    """Transfer a record lock from the description ``old`` to ``new``; see :func:`mig.kernel.filelocks.hand_over`."""
-    both = filelocks.may_read("self", old) and filelocks.may_read("self", new)
+def pass_record(lock: Lock, old: KernelOwner, new: KernelOwner) -> None:
+    """Transfer a record lock from ``old`` to ``new``; see :func:`mig.kernel.filelocks.hand_over`."""
+    both = all(o.reads if isinstance(o, OwnerThread) else filelocks.may_read("self", o) for o in (old, new))
     filelocks.pass_on(lock, lambda k: take(old, *k), lambda k: take(new, *k), reads=both)
 
 
-def held(fd: int) -> list[Lock]:
-    """Return the record locks that the kernel lists for the description ``fd``."""
-    return filelocks.held("self", fd).get("OFDLCK", [])
+def held(owner: KernelOwner) -> list[Lock]:
+    """Return the record locks that the kernel lists for ``owner``."""
+    return owner.held() if isinstance(owner, OwnerThread) else filelocks.held("self", owner).get("OFDLCK", [])
 
 
 def _of_processes(pids: Iterable[int]) -> Iterator[OldLocks]:

@@ -1,14 +1,15 @@
 """Record locks (fcntl) of one mount: each belongs to a process of the guest, or to one of its open files (F_OFD_SETLK).
 
-Each such owner is an open file description at home, so that home's kernel arbitrates between them all, and between them and home's own
-processes.  That is the description by which the guest has the file open; only a second owner that shares the same one gets another.
-The OFD locks of an inherited file are on the description that processes at home have too.
+Each such owner is a thread at home (:mod:`.owner_thread`), so that home's kernel arbitrates between them all, and between them and home's
+own processes.  It uses the description by which the guest has the file open; only a second owner that shares the same one gets another.
+Locks that are known to be OFD locks belong to the description itself.  For an inherited file, that is the one which processes at home have.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -16,6 +17,7 @@ from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks import handover
 from mig.homefs.locks.handover import GuestLocks, Holder
+from mig.homefs.locks.owner_thread import OwnerThread
 from mig.homefs.locks.promise import Promise
 from mig.homefs.locks.ranges import WHOLE, conflict, put, without, would_deadlock
 from mig.homefs.nodes import NodeTable
@@ -25,6 +27,8 @@ from mig.kernel.filelocks import Lock, may_read
 
 Who = tuple[int, int]
 """A node id and a lock owner id, as the host's kernel sends them."""
+_POLL_S = 0.01
+"""Seconds between the attempts for an OFD lock that its thread cannot wait for, because the kernel takes that for a deadlock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +86,7 @@ class RecordLocks:
         self.open_files: set[int] = set()
         """Lock owners that are open files, as the guest's host has found out."""
         self._delegation: Delegation | None = None
+        self._has_warned = False
 
     # -- requests ------------------------------------------------------------------------------------------------------------------
 
@@ -114,15 +119,22 @@ class RecordLocks:
         o = self._owner(a)
         self._assign_description(o, a)
         o.wanted.append(a.lock)
-        fd = os.dup(o.fd)  # the owner may release all its locks meanwhile
+        owner, close = handover.duplicate(o.owner)  # it may release all its locks meanwhile
+        is_process = self._is_process(o)
 
         def wait() -> None:
-            handover.take(fd, *a.lock, wait=True)
+            try:
+                handover.take(owner, *a.lock, wait=True)
+            except OSError as e:
+                if e.errno != errno.EDEADLK or is_process:
+                    raise
+                time.sleep(_POLL_S)
+                raise InterruptedError from None
             with self._guest.lock:
                 o.held = put(o.held, *a.lock)
 
         def done() -> None:
-            os.close(fd)
+            close()
             with self._guest.lock:
                 o.wanted.remove(a.lock)
                 self._tidy(o)
@@ -195,8 +207,7 @@ class RecordLocks:
         self.end_delegation()
         for o in self.owners.values():
             self._cancel_promised(o)
-            if o.fd >= 0:
-                os.close(o.fd)
+            handover.close(o)
         self.owners.clear()
         self._by_node.clear()
         self._node_of.clear()
@@ -214,7 +225,7 @@ class RecordLocks:
         if o is None or o.by != a.fh or o.owed or o.wanted or len(self._by_node[a.node]) > 1:
             return False
         try:
-            handover.take(o.fd, sc.F_WRLCK, *WHOLE)
+            handover.take(o.owner, sc.F_WRLCK, *WHOLE)
         except OSError:
             return False
         self._delegation = Delegation(o, unique)
@@ -233,9 +244,9 @@ class RecordLocks:
             return
         self._delegation, o = None, d.owner
         for _, start, end in without([(sc.F_RDLCK, *WHOLE)], o.held):
-            handover.release(o.fd, start, end)
+            handover.release(o.owner, start, end)
         for lock in o.held:
-            handover.take(o.fd, *lock)
+            handover.take(o.owner, *lock)
         self._tidy(o)
         for call in d.on_end:
             call()
@@ -275,15 +286,15 @@ class RecordLocks:
             self._guest.inherit(a.lock, o)
         self._assign_description(o, a)
         try:
-            handover.take(o.fd, *a.lock)
+            handover.take(o.owner, *a.lock)
         except BlockingIOError:
-            if not self._guest.pass_over(o.key, a.lock, o.fd):
+            if not self._guest.pass_over(o.key, a.lock, o.owner):
                 raise
         except OSError as e:
             if e.errno != errno.EBADF:
                 raise
             self._change_description(o)
-            handover.take(o.fd, *a.lock)
+            handover.take(o.owner, *a.lock)
 
     def _assign_description(self, o: LockOwner, a: LockRequest) -> None:
         """Give the owner a description if it has none: that of the request's handle, unless another owner uses it."""
@@ -291,6 +302,16 @@ class RecordLocks:
             o.fd, o.shared, o.is_inherited = os.dup(inherited), True, True
         elif o.fd < 0:
             o.fd, o.by = self._description(a)
+            if a.owner not in self.open_files:
+                self._assign_thread(o)
+
+    def _assign_thread(self, o: LockOwner) -> None:
+        try:
+            o.thread = OwnerThread.of(o.fd)
+        except OSError as e:
+            if not self._has_warned:
+                self._has_warned, path = True, procfs.readlink(f"/proc/self/fd/{o.fd}")
+                self._guest.warn(f"programs at home see the holder of its lock on {path} as process -1 ({e.strerror})", unreliable=False)
 
     def _inherited(self, a: LockRequest) -> int:
         """Return a descriptor of the description at home if the request is about an OFD lock of an inherited file, else -1."""
@@ -309,6 +330,11 @@ class RecordLocks:
     def _change_description(self, o: LockOwner) -> None:
         """Move the owner's locks to a read-write description, because its current one does not allow the requested kind of lock."""
         fd = self._open(o.who[0], os.O_RDWR)
+        if o.thread:
+            o.thread.use(fd)
+            os.close(o.fd)
+            o.fd, o.by = fd, 0
+            return
         for lock in handover.held(o.fd):  # without what it is promised
             handover.pass_record(lock, o.fd, fd)
         o.release(self._guest)
@@ -331,7 +357,7 @@ class RecordLocks:
         self._cancel_promised(o)
         o.held, o.is_inherited = [], False
         if o.wanted:
-            handover.release(o.fd)
+            handover.release(o.owner)
         self._tidy(o)
 
     # -- others ----------------------------------------------------------------------------------------------------------------------
@@ -344,7 +370,9 @@ class RecordLocks:
     def _blocker(self, a: LockRequest) -> tuple[Lock, int]:
         """Return the conflicting lock and its PID according to home's kernel."""
         o = self.owners.get(a.who)
-        fd = o.fd if o is not None and o.fd >= 0 else self._inherited(a)
+        if o is not None and o.fd >= 0:
+            return handover.kernel_conflict(o.owner, a.lock)
+        fd = self._inherited(a)
         return handover.kernel_conflict(fd if fd >= 0 else self._handles.file(a.fh).fd, a.lock)
 
     def _is_process(self, o: LockOwner) -> bool:
@@ -374,13 +402,13 @@ class RecordLocks:
 
     def _await_promised(self, o: LockOwner) -> None:
         """Start waiting for the promised locks."""
-        missing = without(o.held, handover.held(o.fd)) if o.owed else []
+        missing = without(o.held, handover.held(o.owner)) if o.owed else []
         o.owed = bool(missing)
         if not missing:
             return
         if not may_read("self", o.fd):
             self._change_description(o)
-        o.promise = Promise(o.fd, missing)
+        o.promise = Promise(o.owner, missing)
         o.promise.start()
 
     def _cancel_promised(self, o: LockOwner) -> None:

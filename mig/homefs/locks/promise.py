@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from collections.abc import Iterable
@@ -13,12 +12,13 @@ from mig.kernel.filelocks import Lock, in_turn
 
 
 class Promise(Waiter):
-    """A thread that acquires ``locks`` on the description ``fd``, in the order in which :mod:`mig.deputy.release_locks` releases them."""
+    """A thread that acquires ``locks`` for ``owner``, in the order in which :mod:`mig.deputy.release_locks` releases them."""
 
-    def __init__(self, fd: int, locks: Iterable[Lock]) -> None:
-        self._fd, self._steps = os.dup(fd), deque(step for lock in locks for step in in_turn(lock))
+    def __init__(self, owner: handover.KernelOwner, locks: Iterable[Lock]) -> None:
+        self._owner, close = handover.duplicate(owner)
+        self._steps = deque(step for lock in locks for step in in_turn(lock))
         self._changing = threading.Lock()
-        super().__init__(self._take, lambda _: os.close(self._fd))
+        super().__init__(self._take, lambda _: close())
 
     def append(self, lock: Lock) -> bool:
         """Add a lock that lies behind all the others.  Returns False if the wait has ended."""
@@ -29,6 +29,6 @@ class Promise(Waiter):
 
     def _take(self) -> None:
         while self._steps:
-            handover.take(self._fd, *self._steps[0], wait=True)
+            handover.take(self._owner, *self._steps[0], wait=True)
             with self._changing:
                 self._steps.popleft()

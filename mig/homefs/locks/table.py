@@ -306,13 +306,17 @@ class LockTable:
 
     def _of(self, h: Holder, kind: str, owner: int, fh: int) -> list[HeldLock]:
         shown = self._nodes.shown(h.key)
-        return [
+        rows = [
             HeldLock(
                 kind=kind, type="write" if k else "read", dev=h.key[0], ino=h.key[1], start=start, len=length(start, end), owner=owner,
                 fh=fh, pid=h.pid, mount=self._mount, shown=shown, at=[os.getpid(), h.fd],
             )
             for k, start, end in h.held
         ]  # fmt: skip
+        for row in rows:
+            if h.thread:
+                row["thread"] = h.thread.lend()
+        return rows
 
     def old_locks(self) -> Sequence[OldLocks]:
         """Return a snapshot of the locks for the guest's copy to inherit."""

@@ -172,6 +172,6 @@ def test_the_wait_for_many_ranges_is_not_restarted_for_each(home: Home, host: Ho
         count = waits.read()
     asyncio.run(release_locks.hand_over_all([original.pid], partial(table, home)))
     stop(original)
-    taken = filelocks.held(*home.ask("locks")["locks"][0]["at"])["OFDLCK"]
+    taken = next(iter(filelocks.records(home.ask("locks")["locks"][0]["thread"][1]).values()))
     copy.end()
     assert count < 10 and len(taken) == 300

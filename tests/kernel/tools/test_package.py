@@ -73,7 +73,7 @@ def test_it_has_our_helpers_and_nothing_of_criu(tree: Path) -> None:
     """CRIU has another licence; a package with it would need its sources beside it."""
     libexec = tree / "usr/libexec/mig"
     ours = {"deputy", "deputy-reverse", "deputy-spawn", "mig-cell", "mospam", "mosrun", "step-start"}
-    ours |= {"mosrun.py", "pages.so", "pump.so", "relay", "sandbox.so", "shim.so"}
+    ours |= {"locks.so", "mosrun.py", "pages.so", "pump.so", "relay", "sandbox.so", "shim.so"}
     assert {f.name for f in libexec.iterdir()} == ours
     assert all(f.stat().st_mode & 0o777 == 0o755 for f in libexec.iterdir())
     assert not list(tree.rglob("pycriu")) and not list(tree.rglob("__pycache__"))

@@ -26,13 +26,14 @@ _FLAGS: dict[str, tuple[str, ...]] = {
     "step-start": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mosrun": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
+    "locks.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-fstack-protector-strong", "-Wl,-z,relro,-z,now"),
     "pump.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-fstack-protector-strong", "-Wl,-z,relro,-z,now"),
     "sandbox.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra"),
     "shim.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Wno-builtin-declaration-mismatch"),
     "pages.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-fstack-protector-strong", "-D_FORTIFY_SOURCE=2", "-Wl,-z,relro,-z,now"),
     "relay": ("-O2", "-Wall", "-Wextra", "-pie", "-fPIE", "-fstack-protector-strong", "-D_FORTIFY_SOURCE=2", "-Wl,-z,relro,-z,now"),
 }
-_HEADERS = {name: ("-include", Path(__file__).parent / "any_glibc.h") for name in ("pump.so", "sandbox.so", "shim.so", "pages.so", "relay")}
+_HEADERS = {name: ("-include", Path(__file__).parent / "any_glibc.h") for name in _FLAGS if name.endswith(".so") or name == "relay"}
 _LIBRARIES = dict.fromkeys(("pages.so", "relay"), ("-lssl", "-lcrypto"))
 
 
