@@ -57,20 +57,21 @@ def warm_up(pids: Collection[int], *, at_home: bool) -> None:
 
     Reading /proc/locks waits for an RCU grace period (10 to 30 ms), unless another read has ended within the last one or two.
     """
-    if at_home or any(f.path.endswith(" (deleted)") for f in _mapped(pids).values()):
+    if at_home or any(f.path.endswith(" (deleted)") for f in mapped_files(pids).values()):
         with open("/proc/locks", "rb", buffering=0) as file:
             file.read(1)
 
 
 def check_at_home(pids: Collection[int]) -> list[str]:
     """Raise :class:`MigError` if a mapping of this frozen tree probably holds a lock alone. Return a warning for each that may."""
-    return _check_local(pids, _mapped(pids))
+    return _check_local(pids, mapped_files(pids))
 
 
 def check_on_host(pids: Collection[int], home_device: int) -> list[str]:
     """Like :func:`check_at_home`, for the files whose locks home does not keep: memfds and unlinked shared memory."""
     homes = _prefix(home_device)
-    return _check_local(pids, {key: f for key, f in _mapped(pids).items() if f.path.endswith(" (deleted)") and not key.startswith(homes)})
+    deleted = {key: f for key, f in mapped_files(pids).items() if f.path.endswith(" (deleted)")}
+    return _check_local(pids, {key: f for key, f in deleted.items() if not key.startswith(homes)})
 
 
 def check(pids: Iterable[int], device: int, inodes: Collection[int]) -> None:
@@ -81,7 +82,7 @@ def check(pids: Iterable[int], device: int, inodes: Collection[int]) -> None:
 
 def mapped_among(pids: Iterable[int], device: int, inodes: Collection[int]) -> list[str]:
     """Return the paths of those ``inodes`` of ``device`` that a process maps."""
-    mapped = _mapped(pids) if inodes else {}
+    mapped = mapped_files(pids) if inodes else {}
     return [f.path for inode in inodes if (f := mapped.get(f"{_prefix(device)}{inode}"))]
 
 
@@ -156,7 +157,7 @@ def _refusal(path: str) -> MigError:
     return MigError(what, hint="try again when it has unmapped the file")
 
 
-def _mapped(pids: Iterable[int]) -> dict[str, _File]:
+def mapped_files(pids: Iterable[int]) -> dict[str, _File]:
     """Return the mapped files, by their IDs in /proc/locks."""
     found: dict[str, _File] = {}
     for pid in pids:

@@ -274,3 +274,24 @@ def test_programs_at_home_see_a_process_as_the_holder_of_its_record_lock(lab: An
             command = ["python3", "-Sc", f"import fcntl, struct; print(open('/proc/%d/comm' % {ask}).read())"]
             lab.wait_for(lambda command=command, name=name: lab.run("n1", command, 1000).stdout.startswith(name))
         s.do("os.unlink(f.name)")
+
+
+@pytest.mark.parametrize(
+    ("file", "moves", "kind", "then", "warns"),
+    [
+        ("memfd", ["n2"], "description", "os.close(fd)", True),
+        ("on tmpfs", ["n2", "home"], "flock", "os.close(fd)", True),
+        ("on tmpfs", ["n2", "home"], "flock", "copy = os.dup(fd); os.close(fd); time.sleep(0.6); unmap(); os.close(copy)", False),
+        ("memfd", ["n2"], "flock", "fcntl.flock(fd, fcntl.LOCK_UN); time.sleep(0.6); os.close(fd)", False),
+    ],
+)
+@pytest.mark.thorough
+def test_so_does_such_a_lock_on_a_local_file(lab: Any, file: str, moves: list[str], kind: str, then: str, warns: bool) -> None:
+    opens = FILES.get(file, "os.open(named.name, os.O_RDWR)")
+    with servant(lab, 1000) as s:
+        s.do(KEEP + f"import struct, time; named = tempfile.NamedTemporaryFile(dir='/dev/shm'); os.ftruncate(fd := {opens}, 4096)")
+        s.do(f"{HOLD[kind].format('fd')}; at = keep(os.dup(fd))\ndef unmap(): libc.munmap(ctypes.c_void_p(at), 1)")
+        for to in moves:
+            s.move(to)
+        s.do(f"{then}; time.sleep(1); named.close()")
+        assert s.end() == 0 and ("its mapping would have kept" in s.last_words()) == warns

@@ -113,6 +113,9 @@ class HomeLocks:
             self._threads[tid] = Connection.borrow(server, fd, tid), next(iter(filelocks.records(tid)), -1)
         return self._threads[tid]
 
+    def __len__(self) -> int:
+        return len(self._transfers)
+
     @property
     def inner(self) -> bool:
         """Whether :meth:`take_inside` has any locks to transfer."""

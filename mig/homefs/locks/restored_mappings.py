@@ -17,6 +17,12 @@ _EXIT_S = 0.2
 """Seconds within which the RELEASE of a mapping follows that of a descriptor, if their process exits."""
 
 
+def describe(path: str) -> str:
+    """Return the warning for the file ``path``."""
+    what = f"it has closed {path} after a move or restart, and so released a lock"
+    return f"{what} that its mapping would have kept; other processes may have used that file too early"
+
+
 def check(handles: HandleTable, nodes: NodeTable, ask: AskCaller, warn: Callable[[str], None], closed: OpenFile) -> None:
     """Call ``warn`` later if a mapping from before the move outlasts ``closed``, whose release frees a lock."""
     others = [f for f in handles.of_node(closed.node) if f is not closed and f.is_restored] if closed.is_restored else []
@@ -26,8 +32,7 @@ def check(handles: HandleTable, nodes: NodeTable, ask: AskCaller, warn: Callable
 
     def answered(is_mapped: bool) -> None:
         if is_mapped and are_open():
-            what = f"it has closed {nodes.known_path(closed.node)} after a move or restart, and so released a lock"
-            warn(f"{what} that its mapping would have kept; other processes may have used that file too early")
+            warn(describe(nodes.known_path(closed.node)))
 
     def query() -> None:
         if are_open():
