@@ -4,7 +4,7 @@ Each mount has its own flags, parent and submounts, and a host's kernel allows a
 each mount.  These *aliases* share an inode number, and a change through one invalidates the others like any change at home.
 
 Any other file keeps one node, because the host must have one page cache for it.  Its descriptor is on a writable mount if the guest has
-used one, and :mod:`mig.homefs.special.read_only_names` protects the other names.
+used one, and :mod:`mig.homefs.special.mount_flags` protects the other names.
 """
 
 from __future__ import annotations
@@ -31,6 +31,11 @@ def mount_of(node: Node) -> int:
 def is_read_only(fd: int) -> bool:
     """Return whether ``fd`` was opened on a mount that is read-only."""
     return bool(os.fstatvfs(fd).f_flag & os.ST_RDONLY)
+
+
+def is_noexec(fd: int) -> bool:
+    """Return whether ``fd`` was opened on a mount that forbids execution."""
+    return bool(os.fstatvfs(fd).f_flag & os.ST_NOEXEC)
 
 
 def choose_alias(aliases: list[Node], fd: int, parent: int, name: bytes) -> Node | None:

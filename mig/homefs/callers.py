@@ -35,6 +35,10 @@ BY_NAME = "named"
 """The query whether a thread is in a call that reads or changes the attributes of a file that it has given by name."""
 MODIFIES = "modifies"
 """The query whether a thread is in a call that would modify the file whose name it looks up."""
+RUNS = "runs"
+"""The query whether a thread is in a call that would execute the file whose name it looks up, or asks whether it may."""
+USES_PATH = "uses path"
+"""The query whether a thread links the file with the path ``name``, or changes attributes by a descriptor that has this path."""
 CREATES = "creates"
 """The query whether a thread looks up the new name of a mkdir(2), mknod(2), link(2) or symlink(2)."""
 IS_TOO_LONG = "long"
@@ -64,6 +68,7 @@ RENAMED = "renamed"
 HAS_CLOSED, UNLOCK_CLOSED = "closed", "unlock"
 """The agent's query whether the guest has closed the shared file with the index ``ino``. The second also releases that file's locks."""
 WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC)
+WITH_PATH = (RENAMED, USES_PATH)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",

@@ -53,11 +53,11 @@ from mig.homefs.special.appends import AppendLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
+from mig.homefs.special.mount_flags import MountFlagLayer
 from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.pid_files import PidFileLayer
 from mig.homefs.special.proc_links import ProcLinkLayer
-from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.special.watches import WatchLayer
@@ -146,11 +146,11 @@ class Mount:
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
         self._copies = CopyLayer(self.operations, self._positions.is_bound)
         self._borders = MountPointLayer(self.operations, server.ask_caller, is_guest := lambda uid: uid != 0 or server.guest.privileged)
-        self._read_only = ReadOnlyNameLayer(self.operations, server.synthetic, server.ask_caller, is_guest)
+        self._mount_flags = MountFlagLayer(self.operations, server.synthetic, server.ask_caller, is_guest)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
         self._truncation = TruncationLayer(self.operations, server.ask_caller)
-        self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
+        self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup, self._mount_flags)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
         self._fresh_paths = fresh_paths.FreshPathLayer(self.operations, server.ask_caller, self._are_invalidated, self.restart_lookup)
@@ -232,7 +232,7 @@ class Mount:
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
         self.operations.table = self._appends.wrap(self._pid_files.wrap(self._proc_links.wrap(self.operations.table)))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
-        self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
+        self.operations.table = self._write_behind.wrap(self._mount_flags.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:

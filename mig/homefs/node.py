@@ -104,7 +104,9 @@ class Node:
     mount: int = 0  # the ID of its descriptor's mount, once that was needed: mig.homefs.bind_mounts
     is_covered: bool = False  # likewise: a directory whose name has come to lead to another mount
     names: frozenset[tuple[int, bytes]] = frozenset()  # likewise: the entries of a file that the guest has found on several mounts
+    links: tuple[tuple[int, bytes], ...] = ()  # likewise: its last few entries before the present one, on whichever mount
     has_read_only_name: bool = False  # likewise: one of those is read-only, unlike the descriptor's
+    has_noexec_name: bool = False  # likewise: some of those are on a noexec mount, but not all
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
     is_below_top: bool = False  # of /usr or /opt: mig.homefs.coherence.installed

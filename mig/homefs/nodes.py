@@ -26,6 +26,9 @@ from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import libc, timestamps
 
+_MAX_LINKS = 16
+"""The number of earlier names that a node remembers, in case the guest finds it on another mount."""
+
 
 def _read_birth(fd: int) -> int:
     ns = libc.birth_time_of(fd)
@@ -111,7 +114,7 @@ class NodeTable(CachedMetadata):
         node = self.by_id.get(self._entries.recorded((above.id, name)))
         if node is None or not node.attrs_until or node.handles or node.fd < 0 or node.lent or not node.has_stable_name:
             return None
-        if not self._reports_all(above.id) or self._synthetic.outside:
+        if not self._reports_all(above.id) or self._synthetic.outside or node.has_noexec_name:
             return None
         now, st = time.monotonic(), os.stat(name, dir_fd=above.fd, follow_symlinks=False)
         if (st.st_dev, st.st_ino) != node.key or node.parent != above.id or node.name != name:
@@ -171,6 +174,7 @@ class NodeTable(CachedMetadata):
         self._watch_links(fd, st, name)
         with self._lock:
             node, is_read_only = self._choose(fd, st, parent, name, pinned=pinned) if key in self._by_key else (None, False)
+            is_noexec = node is not None and node.has_noexec_name and bind_mounts.is_noexec(fd)
             if node is None:
                 node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:
@@ -198,11 +202,11 @@ class NodeTable(CachedMetadata):
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
-            asked = asked or is_read_only or (not pinned and self._synthetic.outside.get(key, False))  # special/read_only_names.py
+            asked = asked or is_read_only or is_noexec or (not pinned and self._synthetic.outside.get(key, False))  # special/mount_flags.py
             keep_name = known and not asked and self._is_watched(parent)
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
-        if node.has_read_only_name and self._stale.has_new():
-            self._notify([])  # this sends the invalidations of its read-only entries
+        if (node.has_read_only_name or node.has_noexec_name) and self._stale.has_new():
+            self._notify([])  # this sends the invalidations of those entries
         if self.collision is not None and not self._has_warned:
             self._warn_of_collision(*self.collision)
         self._update_open_file(node, st, until)
@@ -220,6 +224,8 @@ class NodeTable(CachedMetadata):
         if node.parent == parent and node.name == name:
             return node, False
         node.has_links = st.st_nlink > 1
+        if (node.parent, node.name) not in node.links:
+            node.links = ((node.parent, node.name), *node.links[: _MAX_LINKS - 1])
         return node, self._add_name(node, fd, parent, name)
 
     def _warn_of_collision(self, first: str, second: str) -> None:
@@ -233,21 +239,24 @@ class NodeTable(CachedMetadata):
             if bind_mounts.mount_of(self.get(node.id)) == bind_mounts.mount_id(fd):
                 return False
             was_read_only, is_read_only = bind_mounts.is_read_only(node.fd), bind_mounts.is_read_only(fd)
+            was_noexec, is_noexec = bind_mounts.is_noexec(node.fd), bind_mounts.is_noexec(fd)
         except OSError:  # it has lost its old name
             return False
-        earlier = frozenset(known for known in node.names if known in self._dentries) | {(node.parent, node.name)}
+        earlier = frozenset(known for known in node.names if known in self._dentries).union(node.links)
         node.names = earlier | {(parent, name)}
         node.has_read_only_name |= node.regular and was_read_only != is_read_only
+        if (was_read_only and not is_read_only) or (node.regular and was_noexec and not is_noexec and not node.has_noexec_name):
+            self._stale.add(earlier, (), time.monotonic())
+        node.has_noexec_name |= node.regular and was_noexec != is_noexec
         if was_read_only and not is_read_only:
             os.dup2(fd, node.fd, inheritable=False)
             node.mount = 0
-            self._stale.add(earlier, (), time.monotonic())
         return is_read_only and not was_read_only
 
     def on_any_mount(self, node_id: int, call: Callable[[str], None]) -> None:
         """Apply ``call`` to the node's :meth:`path`.  If its mount may have refused that, try the others on which the guest has found it.
 
-        A request does not tell which name the guest has used.
+        A request does not tell which name the guest has used; :mod:`mig.homefs.special.mount_flags` has refused it if that forbids it.
         """
         try:
             return call(self.path(node_id))
@@ -255,11 +264,20 @@ class NodeTable(CachedMetadata):
             if e.errno not in (errno.EXDEV, errno.EACCES):
                 raise
             for parent, name in (node := self.get(node_id)).names:
-                with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
-                    opened.callback(os.close, fd := os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.own(parent).fd))
-                    if ((st := os.stat(fd)).st_dev, st.st_ino) == node.key:
-                        return call(f"/proc/self/fd/{fd}")
+                with contextlib.suppress(OSError), self.opened_as(node, parent, name) as fd:
+                    return call(f"/proc/self/fd/{fd}")
             raise
+
+    @contextlib.contextmanager
+    def opened_as(self, node: Node, parent: int, name: bytes) -> Iterator[int]:
+        """Yield an ``O_PATH`` descriptor for one of the node's names.  Raises ``OSError`` if that no longer leads to it."""
+        fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.own(parent).fd)
+        try:
+            if ((st := os.stat(fd)).st_dev, st.st_ino) != node.key:
+                raise OSError(errno.ESTALE, "the name leads to another file")
+            yield fd
+        finally:
+            os.close(fd)
 
     def _names_above(self, node: Node) -> Iterator[bytes]:
         """Yield the names of the node's directories, the nearest first.  Renames at home can make this endless."""

@@ -50,8 +50,8 @@ class ParkedNodes:
         """Park ``node``, and close its descriptor."""
         kind, fd, node.fd, node.parked = stat.S_IFMT(node.passable[0]), node.fd, -1, True
         node.attrs_until = node.bare_until = 0.0
-        node.mount, node.names, node.has_read_only_name = 0, frozenset(), False
-        node.has_links = False
+        node.mount, node.names, node.has_read_only_name, node.has_noexec_name = 0, frozenset(), False, False
+        node.has_links, node.links = False, ()
         if fd < 0:
             if node.is_transient and kind in (stat.S_IFREG, stat.S_IFLNK) and node.sent_version is not None and settled(node.sent_version):
                 self._nodes[node.key] = node, node.sent_version

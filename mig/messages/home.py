@@ -785,6 +785,8 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``appended``, ``overwrote``: its write went to the host's end of the file, which is not home's. May the host split it?
     * ``pid``: no question; it opens a PID file.
     * ``output``: no question; the keeper first sends all that the guest has written to its pipes.
+    * ``runs``: is it executing a file, or testing whether it may?
+    * ``uses path``: is ``path`` the file that it links, or that of the descriptor by which it changes attributes?
     * ``renamed``: no question; the keeper looks up ``path``, to which home has moved a directory.
     * ``closed``, ``unlock``: has the guest closed the shared file with the index ``ino``? If so, the second releases its locks. ``size`` is
       the file's number of links.

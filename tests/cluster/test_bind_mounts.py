@@ -30,6 +30,21 @@ def mapped():
 def event():
     return select.select([instance], [], [], 30)[0] and struct.unpack_from("=iI", os.read(instance, 32))
 """
+RIGHTS = """
+for d in ("disk", "rw", "ro"): os.symlink(d, "to-" + d)
+def link(old, new, **options):
+    os.link(old, new, **options)
+    os.unlink(new)
+def rights(d):
+    name, here, fd = d + "/program", os.open(d, 0), os.open(d + "/program", 0)
+    found = {"access": os.access(name, os.X_OK), "run": attempt(subprocess.run, name)}
+    for to in ("disk", "rw", "ro"):
+        found[to] = [attempt(link, old, to + "/new") for old in (name, f"{top}/to-{name}")]
+        found[to] += [attempt(lambda: link("program", to + "/new", src_dir_fd=here))]
+    found["descriptor"] = attempt(os.chmod, fd, 0o755), attempt(os.utime, fd), attempt(os.removexattr, fd, "user.none") == "EROFS"
+    os.close(fd), os.close(here)
+    return found
+"""
 
 
 def as_root(s: Servant, command: str) -> None:
@@ -52,6 +67,18 @@ def test_the_read_only_name_of_a_file_refuses_changes(s: Servant, order: tuple[s
     s.move("n2")
     for name in order * 2:
         assert s.ask(f"open('{name}/f').read(), changes('{name}/f')") == ("disk", expected[name])
+    assert s.end() == 0
+
+
+@pytest.mark.parametrize("order", [("rw", "disk"), ("disk", "rw")], ids="-".join)
+def test_each_name_of_a_file_has_the_rights_of_its_mount(s: Servant, order: tuple[str, str]) -> None:
+    as_root(s, "mount -o remount,bind,noexec rw")
+    s.do("os.system('cp /bin/true disk/program')")
+    s.do(RIGHTS)
+    ask = f"[rights(d) for d in {(*order, 'ro') * 2}]"
+    at_home = s.ask(ask)
+    s.move("n2")
+    assert s.ask(ask) == at_home
     assert s.end() == 0
 
 

@@ -20,7 +20,7 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, RENAMED, USES_LOCKS, WITH_NUMBER
+from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, USES_LOCKS, WITH_NUMBER, WITH_PATH
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -149,7 +149,7 @@ class ConflictResolver:
         await self._wait_for_move()
         on = False
         if self._can_ask:
-            size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what == RENAMED else None
+            size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what in WITH_PATH else None
             on = await self._ask_patiently(Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path))
         comes = on and m.what in COMES_HOME
         first = comes and not self._is_coming

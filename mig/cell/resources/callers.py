@@ -32,8 +32,10 @@ from mig.homefs.callers import (
     OVERWROTE_END,
     READS_PID,
     RENAMED,
+    RUNS,
     STALE_END,
     STALE_OFFSET,
+    USES_PATH,
     WILL_LOCK,
 )
 from mig.homefs.client import prefetch
@@ -57,13 +59,17 @@ _PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463
 """The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOOKUP_AT = _PATH_AT | {2: 0, 80: 0, 89: 0, 257: 1, 267: 1, _OPENAT2: 1}
 """The same with the variants of open, chdir and readlink."""
+_LINK, _LINKAT, _EXECUTING = 86, 265, (59, 322)
+_ON_DESCRIPTOR = (91, 93, 190, 199)
+"""fchmod, fchown, fsetxattr and fremovexattr. The calls with a directory act on that descriptor if their path is empty or NULL."""
 _CREATING = (83, 258, 133, 259, 86, 265, 88, 266)
 """The variants of mkdir, mknod, link and symlink."""
 _LAST_LOOKUP = re.compile(rb" (lookup_one_qstr_excl|__lookup_hash)[+._]")
 """The function in a kernel stack that looks up a path's last component in order to change it. The second is its name before Linux 6.4."""
-_PATH_MAX = 4096
+_PATH_MAX, _AT_FDCWD = 4096, syscalls.AT_FDCWD & 0xFFFFFFFF
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS, _MAX_REFRESHES = 2500, 100
+_RESOLVE_S = 1.0
 _LSEEK, _PWRITE, _PWRITEV = 8, 18, 296
 _NO_OFFSET = (1 << 64) - 1
 
@@ -148,6 +154,10 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return on
     if m.what == MODIFIES:
         return await asyncio.to_thread(_modifies, call, m.tid)
+    if m.what == RUNS:
+        return call.nr in _EXECUTING or (call.nr in _MODE_AT and bool(call.args[_MODE_AT[call.nr]] & os.X_OK))
+    if m.what == USES_PATH:
+        return await _path_of(call, m.tid) == m.path
     if m.what == CREATES:
         with contextlib.suppress(PermissionError):  # a container's root may not read kernel stacks
             return call.nr in _CREATING and _LAST_LOOKUP.search(procfs.read(f"/proc/{m.tid}/stack")) is not None
@@ -245,14 +255,43 @@ def _uses_name(call: procfs.Syscall, tid: int) -> bool:
 
 def _names_process(call: procfs.Syscall, tid: int) -> bool:
     """Return whether the path of ``call`` has ``proc/PID`` below some directory."""
+    return re.search(r"./proc/+[1-9]", _argument(call, tid)) is not None
+
+
+def _argument(call: procfs.Syscall, tid: int) -> str:
+    """Return the first path among the arguments of ``call``, or "" if it has none."""
     if call.nr not in _LOOKUP_AT:
-        return False
+        return ""
     try:
         with open(f"/proc/{tid}/mem", "rb", buffering=0) as memory:
-            path = os.pread(memory.fileno(), _PATH_MAX, call.args[_LOOKUP_AT[call.nr]]).partition(b"\0")[0]
+            return os.fsdecode(os.pread(memory.fileno(), _PATH_MAX, call.args[_LOOKUP_AT[call.nr]]).partition(b"\0")[0])
     except OSError:
-        return False  # another thread has unmapped the path
-    return re.search(rb"./proc/+[1-9]", path) is not None
+        return ""  # it is NULL, or another thread has unmapped it
+
+
+async def _path_of(call: procfs.Syscall, tid: int) -> str:
+    """Return the absolute path of the file that ``call`` links, or of the descriptor on which it acts; else ""."""
+    path = await asyncio.to_thread(_argument, call, tid)
+    has_descriptor = call.nr in _ON_DESCRIPTOR or _PATH_AT.get(call.nr) == 1
+    if not (call.nr in (_LINK, _LINKAT) if path else has_descriptor):
+        return ""
+    fd = call.args[0] & 0xFFFFFFFF if has_descriptor else _AT_FDCWD
+    start = procfs.readlink(f"/proc/{tid}/" + ("root" if path.startswith("/") else "cwd" if fd == _AT_FDCWD else f"fd/{fd}"))
+    if not path:
+        return start.removesuffix(" (deleted)")  # an invalidation may have dropped its dentry
+    directory, name = os.path.split(os.path.join(start, path.lstrip("/")))
+    with contextlib.suppress(OSError):  # also a timeout: a lookup may need the lock that the thread has on its new name's directory
+        directory = await wait_for(asyncio.to_thread(_resolve, tid, directory), _RESOLVE_S)
+    return os.path.normpath(os.path.join(directory, name))
+
+
+def _resolve(tid: int, path: str) -> str:
+    """Return ``path`` without symbolic links. Both begin at the cell's root, but links are followed within the thread's."""
+    with contextlib.ExitStack() as opened:
+        opened.callback(os.close, root := os.open(f"/proc/{tid}/root", os.O_PATH | os.O_CLOEXEC))
+        inside = os.path.relpath(path, top) if (top := procfs.readlink(f"/proc/{tid}/root")) != "/" else path
+        opened.callback(os.close, fd := syscalls.open_in_root(root, inside, os.O_PATH | os.O_CLOEXEC))
+        return procfs.readlink(f"/proc/self/fd/{fd}")
 
 
 def _has_closed_pipe(pids: list[int], ino: int) -> bool:
