@@ -311,6 +311,8 @@ class Agent:
             case home.IpcObjects() as report if is_current:
                 for notice in self._ipc_claims.update(report):
                     self._notify(notice)
+            case home.LockedDirectories() as locked if is_current:
+                await self.resources.conflicts.on_locked_directories(locked, self.resources.files)  # before the guest's exit is read
             case home.AbstractNames(names=names):
                 for notice in self.resources.names.update(k.epoch, names):
                     self._notify(notice)

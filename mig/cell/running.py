@@ -155,6 +155,8 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(self.tracers.probes.run())
         if self.tracers.parent_death is not None and self.guest.has_root:
             self._tasks.spawn(self.tracers.parent_death.report(self.guest, self.tell_agent))
+        if self.tracers.directory_locks is not None:
+            self._tasks.spawn(self.tracers.directory_locks.run())
         if self.tracers.watches is not None:
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
@@ -370,6 +372,8 @@ class RunningKeeper(DestinationKeeper):
         """Tell home of the system calls that may have had another effect than without a move."""
         if self.tracers.probes is not None:
             await self.tracers.probes.flush()
+        if self.tracers.directory_locks is not None:
+            await self.tracers.directory_locks.flush()
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
         notices += self.tracers.cpu_clocks.take()
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
@@ -378,7 +382,7 @@ class RunningKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings):
+        for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings, self.tracers.directory_locks):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

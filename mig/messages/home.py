@@ -268,6 +268,16 @@ class IpcObjects(Message, op="ipc objects", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class LockedDirectories(Message, op="locked directories", by="the keeper"):
+    """The guest has locked or unlocked directories of home's, which excludes nobody on other nodes."""
+
+    is_exclusive: dict[int, bool]
+    """The kind of each lock, by the low 32 bits of its directory's inode number."""
+    repeats: bool
+    """Whether it has taken more than one such lock on this host."""
+
+
+@record(frozen=True, kw_only=True)
 class AbstractNames(Message, op="abstract names", by="the keeper"):
     """The abstract unix socket names that the guest has bound on its host; sent when the set changes."""
 
@@ -918,6 +928,7 @@ NEWS = (
     Lost,
     Duplicated,
     IpcObjects,
+    LockedDirectories,
     AbstractNames,
     Notice,
     Memory,

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from mig import losses, timeouts, wire
 from mig.agent.guest import HomeGuest
 from mig.agent.move.order import MoveOrder
+from mig.agent.resources.directory_locks import find_conflict
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
@@ -25,7 +26,7 @@ from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Caller, Dying, Mapped, Notice, Offer, Running, StandStill
+from mig.messages.home import Answer, Caller, Dying, LockedDirectories, Mapped, Notice, Offer, Running, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.tasks import Tasks, wait_for
@@ -81,7 +82,7 @@ class ConflictResolver:
         self._asked: dict[int, asyncio.Future[bool]] = {}
         self._is_coming = False  # true from the freeze until the guest is at home
         self._touched: dict[Key, str] = {}  # the shared files of which the host was given pages meanwhile
-        self._recalling = False
+        self._recalling = self._has_lock_conflict = False
         self._wait = WAITS_S[0]
         self._tasks = Tasks()
         self._lacking = set[str]()
@@ -208,6 +209,19 @@ class ConflictResolver:
                 pass
         finally:
             self._recalling = False
+
+    async def on_locked_directories(self, m: LockedDirectories, files: FileServerLink) -> None:
+        """Report a conflict with the guest's locks on directories, once. If there is none and it keeps locking, bring it home."""
+        if self._has_lock_conflict:
+            return
+        epoch, conflict = self._guest.life.epoch, await asyncio.to_thread(find_conflict, m.is_exclusive, files.proc.pid)
+        if self._is_restoring_here() or epoch != self._guest.life.epoch:  # the holder may be its own copy
+            return
+        if conflict:
+            self._has_lock_conflict = True
+            self.notify(Notice(kind="error", text=conflict, unreliable=True))
+        elif m.repeats:
+            self._tasks.spawn(self.recall(COMES_HOME[LOCKED_DIRECTORY]))
 
     async def _ask_dying(self, files: FileServerLink, number: int) -> None:
         """Ask the keeper whether its cell is being killed (:mod:`mig.homefs.locks.killed_cell`)."""

@@ -15,7 +15,7 @@ from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.cell.resources.mount_table import MountTableReads
 from mig.kernel.fanotify import ListingDetector
-from mig.kernel.tracepoints import Counter, kernel_device
+from mig.kernel.tracepoints import Counter
 from mig.messages.migration import HomesNetwork
 from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge, without
@@ -187,11 +187,8 @@ class CallWarnings:
             warning = f"{what}, which a shell takes for its exit; if it watches that process, run it without moves or checkpoints"
             self._add(partial(Counter, "syscalls/sys_enter_kill", f"sig == 0 && pid == {pid}", cgroup=str(cgroup)), warning)
 
-    def watch_files(self, cgroup: Path, device: int) -> None:
-        """Detect the requests about home's files, the mount ``device``, that this kernel grants itself."""
-        what = f"it has locked a directory on {self._node}, which did not exclude processes on other nodes"
-        locks = f"s_dev == {kernel_device(device)} && ret == 0"  # those of regular files are home's, and never get there
-        self._add(partial(Counter, "filelock/flock_lock_inode", locks), f"{what}; lock a file instead, or {_AT_HOME}")
+    def watch_leases(self, cgroup: Path) -> None:
+        """Detect requests for leases and directory notifications, which this kernel grants itself."""
         what = f"it has used F_SETLEASE or F_NOTIFY on {self._node}, where they do not notice processes on other nodes"
         leases = f"cmd == {fcntl.F_SETLEASE} || cmd == {fcntl.F_NOTIFY}"
         self._add(partial(Counter, "syscalls/sys_enter_fcntl", leases, cgroup=str(cgroup)), f"{what}; {_AT_HOME}")

@@ -13,6 +13,7 @@ from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
+from mig.cell.resources.directory_locks import DirectoryLocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.pending_opens import PendingOpens
@@ -31,7 +32,7 @@ class Tracers:
     """The detectors for a guest on ``node``. Those that it does not need stay None."""
 
     def __init__(self, node: str) -> None:
-        self._calls = CallWarnings(node)
+        self._node, self._calls = node, CallWarnings(node)
         self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.size_limits = SizeLimits(self._calls.note_failure)
@@ -41,6 +42,7 @@ class Tracers:
         self.parent_death: DeathSignals | None = None
         self.parent_exit = ParentExit(self._calls)
         self.binds: BindCalls | None = None
+        self.directory_locks: DirectoryLocks | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
 
@@ -62,9 +64,13 @@ class Tracers:
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
-            self._calls.watch_files(cgroup, prepared.device)
+            self._calls.watch_leases(cgroup)
             self._calls.watch_mounts(cgroup)
             self._calls.watch_interfaces(cgroup, request.network)
+            try:
+                self.directory_locks = DirectoryLocks(self._node, prepared.device, tell)
+            except OSError as e:
+                on_failure(e)
             try:
                 self.binds = BindCalls(cgroup)
             except OSError as e:
@@ -110,6 +116,7 @@ class Tracers:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
-        for tracer in (self._calls, *optional, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits):
+        always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits
+        for tracer in (*always, *optional, self.directory_locks):
             if tracer is not None:
                 tracer.close()

@@ -11,7 +11,7 @@ from mig.cell.resources.call_warnings import CallWarnings
 from mig.kernel import cgroup
 warnings, group = CallWarnings("n2"), cgroup.root()
 os.setuid(1000)
-warnings.watch_files(group, 1)
+warnings.watch_leases(group)
 print(*warnings.take(), *warnings.take(), sep="\\n")
 """
 
