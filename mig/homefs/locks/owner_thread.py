@@ -68,7 +68,7 @@ class Connection:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs, contextlib.ExitStack() as on_error:
             on_error.enter_context(ours)
-            socket.send_fds(self.requests, [_pack(command, -1, lock)], [theirs.fileno()])
+            socket.send_fds(self.requests, [_pack(command, -1, lock)], [theirs.fileno()])  # atomic: a packet
             on_error.pop_all()
         return ours
 
@@ -159,7 +159,7 @@ class OwnerThread(Connection):
 
     def _call(self, command: int, lock: Lock) -> tuple[Lock, int]:
         with self._calling:
-            self.requests.send(_pack(command, self._next_file, lock))
+            self.requests.send(_pack(command, self._next_file, lock))  # atomic: a packet
             reply = self.requests.recv(_MESSAGE.size)
             self._next_file = -1
         return _parse(reply)
@@ -190,4 +190,5 @@ def survive_signals(is_ending: Callable[[], bool], warn: Callable[[str], None]) 
             signal.raise_signal(number)
 
     for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR2, signal.SIGTERM):
-        signal.signal(number, handle)
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, handle)

@@ -103,8 +103,10 @@ class RecordLocks:
         elif self._extend_promise(o, a.lock):
             return
         self._cancel_promised(o)
+        is_last = kind == sc.F_UNLCK and o.thread and not o.thread.is_shared and not put(o.held, *a.lock)
         try:
-            self._take(o, a)
+            if not is_last:  # else the thread's close unlocks, which saves an exchange with it
+                self._take(o, a)
         except BlockingIOError:
             if not self._promised(o, a.lock):
                 self._await_promised(o)
