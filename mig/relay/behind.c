@@ -8,7 +8,8 @@
  * - While anything is unconfirmed, all requests of the mount use one connection, so home executes them in order.
  * - Data on all other connections waits for what was promised before it was read. Everything that leaves a cell passes here, and so does the
  *   acknowledgement of an invalidation, for which a program at home waits when it opens a delegated file.
- * - Nothing is promised while home works on a request. So no promise is queued behind a request that waits for another guest.
+ * - Nothing is promised while home works on a request. So no promise is queued behind a request that waits for another guest. A READ
+ *   of a leased file never does, and holds up no write.
  *
  * If the mount ends with unconfirmed writes, all connections are closed, because their data may depend on those writes.
  */
@@ -72,11 +73,25 @@ int behind_is_valid(const struct delegation *d)
 	return d->epoch == epoch && d->generation == cache_invalidations(mount, d->node);
 }
 
-/* Return whether a thread at home may be working on a request, of the connection c or else of any. A SETLKW waits in a thread of its own. */
+/* Return whether a request may occupy its connection's thread at home. A SETLKW waits in a thread of its own. */
+static int occupies(const struct request *r)
+{
+	return r->opcode != FUSE_SETLKW && r->opcode != FUSE_RELEASE && r->opcode != FUSE_RELEASEDIR;
+}
+
+/* Return whether home may be working on a request, of the connection c or else of any. */
 static int is_busy(const struct conn *c)
 {
 	for (struct request *r = requests; r; r = r->next)
-		if ((!c || r->conn == c) && r->opcode != FUSE_SETLKW && r->opcode != FUSE_RELEASE && r->opcode != FUSE_RELEASEDIR)
+		if ((!c || r->conn == c) && occupies(r))
+			return 1;
+	return 0;
+}
+
+static int holds_up_writes(void)
+{
+	for (struct request *r = requests; r; r = r->next)
+		if (occupies(r) && (r->opcode != FUSE_READ || !sequential_reads_are_leased(mount, r->wanted.node, r->wanted.handle)))
 			return 1;
 	return 0;
 }
@@ -133,7 +148,7 @@ static ssize_t defer_write(struct conn *c, const struct fuse_in_header *in, cons
 	size_t headers = sizeof *in + sizeof *w;
 	if (!d || !d->is_writable || d->uid != in->uid || d->gid != in->gid || in->len != headers + w->size || w->offset > MAX_OFFSET)
 		return -1;
-	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || is_busy(NULL) || !bulk_may_promise(d, w))
+	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || holds_up_writes() || !bulk_may_promise(d, w))
 		return -1;
 	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
 		return -1;

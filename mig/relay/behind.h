@@ -75,6 +75,7 @@ int reopen_answer(int device, const struct fuse_in_header *in, const unsigned ch
 /* sequential_reads.c */
 int sequential_reads_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r, unsigned char *message); /* 0: home must */
 int sequential_reads_reply(const struct fuse_out_header *out, const unsigned char *body, size_t size); /* to any request; 1: it was a chunk */
+int sequential_reads_are_leased(const struct cache *k, uint64_t node, uint64_t handle); /* whether a READ is as quick as a chunk */
 int sequential_reads_are_in_flight(void);
 void sequential_reads_close(uint64_t node, uint64_t handle);
 void sequential_reads_stop(void); /* the mount has ended */

@@ -6,6 +6,8 @@
  * Home marks the reply to a READ as CACHEABLE while it holds a lease on the file. The chunks are then valid like the kernel's pages: until
  * the node's generation changes (cache.c). A READ that already waits for a chunk gets it all the same. Its pages are locked, so the
  * invalidation waits for it and drops them.
+ *
+ * For a program that reads more than a chunk at once, the kernel reads far enough ahead itself. Its stream only knows of the lease.
  */
 #include "relay.h"
 #include "behind.h"
@@ -115,19 +117,19 @@ static void advance(struct conn *c, struct stream *s, const struct fuse_in_heade
 	}
 }
 
-static int continues(const struct stream *s, uint64_t offset)
+static int continues(const struct stream *s, const struct fuse_read_in *r)
 {
-	return s->ring ? offset >= s->from && offset <= s->to : offset == s->next;
+	return s->ring ? r->size <= CHUNK && r->offset >= s->from && r->offset <= s->to : r->offset == s->next;
 }
 
 int sequential_reads_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r, unsigned char *message)
 {
-	if (!in->uid || r->read_flags || r->size > CHUNK || r->offset > INT64_MAX / 2) /* the flags show direct I/O */
+	if (!in->uid || r->read_flags || r->offset > INT64_MAX / 2) /* the flags show direct I/O */
 		return 0;
 	uint32_t generation = cache_generation(c->cache, in->nodeid);
 	long now = now_ms();
 	struct stream *s = find(in->nodeid, r->fh);
-	if (s && (s->generation != generation || !continues(s, r->offset)))
+	if (s && (s->generation != generation || !continues(s, r)))
 		end(s), s = NULL;
 	if (!s && (behind_may_change(in->nodeid) || !(s = begin(in->nodeid, r, generation, now))))
 		return 0;
@@ -136,7 +138,7 @@ int sequential_reads_answer(struct conn *c, const struct fuse_in_header *in, con
 		s->asked = in->unique;
 		fuse_add_flag(message, WOULD_CACHE);
 	}
-	if (s->is_permitted && !s->ring && (s->ring = malloc(RING + CHUNK)))
+	if (s->is_permitted && !s->ring && r->size <= CHUNK && (s->ring = malloc(RING + CHUNK)))
 		s->origin = s->from = s->to = r->offset;
 	if (!s->ring)
 		return 0;
@@ -175,6 +177,12 @@ int sequential_reads_reply(const struct fuse_out_header *out, const unsigned cha
 	if (!s->node || !is_cacheable || *length < 0)
 		end(s);
 	return 1;
+}
+
+int sequential_reads_are_leased(const struct cache *k, uint64_t node, uint64_t handle)
+{
+	const struct stream *s = find(node, handle);
+	return s && s->is_permitted && s->generation == cache_generation(k, node);
 }
 
 int sequential_reads_are_in_flight(void)

@@ -126,3 +126,18 @@ def test_large_writes_wait_unless_home_takes_the_window_quickly(relay_build: str
         open_out(guest)
         guest.do("for _ in range(3): os.write(out, block)")
         assert guest.home.requests()[p.WRITE] == 3
+
+
+def test_writes_follow_behind_while_the_kernel_reads_ahead_for_a_copy(guest: RelayedGuest) -> None:
+    (guest.here / "in").write_bytes(data := os.urandom(32 * MIB))
+    out = open_out(guest)
+
+    def mostly_follows_behind() -> bool:
+        widen(guest)
+        guest.do("fd = os.open('in', os.O_RDONLY); os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED); os.lseek(out, 0, 0)")
+        guest.do("while n := os.readv(fd, [block]): os.write(out, memoryview(block)[:n])\nos.close(fd); os.statvfs('.')")
+        assert out.stat().st_size == len(data)
+        return (seen := guest.home.requests())[p.WRITE | ANSWERED] > 4 * seen[p.WRITE] and seen[p.READ] > 16
+
+    until(mostly_follows_behind, timeout=20)
+    assert out.read_bytes() == data
