@@ -47,6 +47,8 @@ class Own(Message, op="own", by="who gets files"):
 
     size: int
     """Bytes of the digests that follow."""
+    takes_before: bool | None = None
+    """Whether home expects the ``before`` of ``results`` ahead of the contents."""
 
 
 @record(frozen=True, kw_only=True)
@@ -57,6 +59,8 @@ class Results(Message, op="results", by="the guard"):
     """Bytes of the changes, which follow."""
     files: int
     """Bytes of all files that may come."""
+    before: int | None = None
+    """Bytes of the old values of the attributes that the job has changed. They follow after ``own``, if that asks for them."""
 
 
 @record(frozen=True, kw_only=True)

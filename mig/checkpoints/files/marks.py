@@ -30,9 +30,13 @@ class Listed(NamedTuple):
     mtime: int
     target: bytes
     born: int = 0
-    """The birth time of the inode in the replica, or 0.  Older versions record neither this nor ``key``."""
+    """The birth time of the inode in the replica, or 0.  Older versions record neither this nor the following."""
     key: tuple[int, int] = (0, 0)
     """Its device and inode at home."""
+    uid: int = -1
+    """-1 from older versions, which record neither this nor the following."""
+    gid: int = -1
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
 
 
 def shown_as(mode: int) -> int:

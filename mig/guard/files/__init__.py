@@ -4,5 +4,6 @@
   (:mod:`.table`) lists a tree; only changed blocks are transferred (:mod:`.contents`).
 * Takeover: :mod:`.build_tree` lays the replica out as real files.  Those that were not replicated are *blanks*, which :mod:`.partial`
   fills on demand.
-* Failback: :mod:`.results` transfers the job's :mod:`.changes` home, and :mod:`.apply_results` applies them.
+* Failback: :mod:`.results` transfers the job's :mod:`.changes` home, and :mod:`.apply_results` applies them, merging
+  :mod:`.attributes`.
 """

@@ -14,7 +14,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from mig.errors import MigError
-from mig.guard.files import disk_space, local_copies
+from mig.guard.files import attributes, disk_space, local_copies
+from mig.guard.files.attributes import Attributes
 from mig.guard.files.changes import Changes, FileInfo, Link
 from mig.guard.files.file_handles import HandleJournal
 from mig.guard.files.table import BLOCK
@@ -24,8 +25,8 @@ from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 
 _ASIDE = b".mig-back-"
-_DENIED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EXDEV, errno.EBUSY)
-"""The errors that no retry cures.  The guard's replica has neither home's mounts nor their flags."""
+_DENIED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EXDEV, errno.EBUSY, errno.EOPNOTSUPP)
+"""The errors that no retry cures.  The guard's replica has neither home's mounts nor their flags and features."""
 _PLACE = 1 << 62
 """First number for the directories in which files are parked during renames."""
 
@@ -101,8 +102,10 @@ class ResultApplier:
                     self._set_apart(number, thing)
                 else:
                     self._renamed_only.add(number)
-            elif not self._may_change(number, thing):
+            elif not self._may_change(number, thing) or self._attributes_clash(number, thing):
                 self._set_apart(number, thing)
+                if stat.S_ISREG(thing.mode) and number not in self._apart_of:  # a blank: the contents are others'
+                    self._renamed_only.add(number)
             elif _is_unchanged(thing) and number not in self._journal.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
                 self._renamed_only.add(number)
 
@@ -148,6 +151,8 @@ class ResultApplier:
             return  # that was done before
         if st is not None and stat.S_ISDIR(st.st_mode) and stat.S_ISDIR(thing.mode) and number not in self._fds:
             fd = os.open(link.name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+            if not (self._journal.is_again and st.st_mode & 0o777 == 0o700):  # else an attempt has made it just before a crash
+                self._journal.add_shared(number)
             self._journal.add(number, fd, self._root + path)
         elif directory < 0 or st is not None:
             self._set_apart(number, thing)
@@ -170,6 +175,12 @@ class ResultApplier:
         return (
             number in self._journal.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
         )
+
+    def _attributes_clash(self, number: int, thing: FileInfo) -> bool:
+        if number not in self._journal.changing:
+            with _unless_denied(lambda: None):  # finish() reports that
+                return self._merge(number, thing) is None
+        return False
 
     def _conflict(self, number: int) -> bytes:
         path = self._paths.get(number, b"")
@@ -251,14 +262,31 @@ class ResultApplier:
 
     def finish(self) -> None:
         """Set all attributes, those of directories last, because they may deny access to their contents."""
-        for directories in (False, True):
-            for number, thing in self._written():
-                fd = self._file(number)
-                keeps_mode = thing.mode == thing.was[0] and number not in self._apart_of  # others may have changed it
-                if stat.S_ISDIR(thing.mode) == directories and not _set_attributes(fd, thing, keeps_mode=keeps_mode):
-                    is_shared = directories and not thing.origin  # somebody else has made it, too
-                    if thing.mode not in (os.fstat(fd).st_mode, thing.was[0]) and not is_shared:
-                        self._conflict(number)  # its times do not matter: the user may write, but does not own it
+        changed = [(number, thing) for number, thing in self._changes.things.items() if thing.changed and self._file(number) >= 0]
+        for number, thing in sorted(changed, key=lambda item: stat.S_ISDIR(item[1].mode)):
+            if number in self._journal.shared:
+                continue
+            with _unless_denied(partial(self._conflict, number)):
+                if (merged := self._merge(number, thing)) is None:
+                    self._conflict(number)
+                else:
+                    attributes.write(self._file(number), *merged)
+            if number not in self._renamed_only and os.fstat(fd := self._file(number)).st_mtime_ns != thing.mtime:
+                with _unless_denied(lambda: None):  # the user may write to it, but does not own it
+                    os.utime(f"/proc/self/fd/{fd}", ns=(thing.atime, thing.mtime))
+
+    def _merge(self, number: int, thing: FileInfo) -> tuple[Attributes, Attributes] | None:
+        """Return a file's attributes as they are and with the job's changes, or None if those clash with others' changes."""
+        fd, after = self._file(number), thing.attributes
+        if not thing.origin or number in self._apart_of:
+            return attributes.read(fd), after
+        if (before := self._changes.before.get(number)) is None:  # from an older guard: only the mode tells who has changed it
+            now = attributes.read(fd)
+            if attributes.replaced(now, after).keys() - {attributes.MODE}:
+                return None
+            before = attributes.replaced(after | {attributes.MODE: stat.S_IMODE(thing.was[0])}, after)
+        now = attributes.read(fd, before)
+        return None if attributes.clash(now, before, after) else (now, now | {name: after.get(name) for name in before})
 
     def sync(self, root: str) -> None:
         """Sync the changes to home's local disks.  Remote file systems store names and attributes at once."""
@@ -351,27 +379,3 @@ def _make(thing: FileInfo, name: bytes, directory: int) -> int:
     else:
         os.mknod(name, stat.S_IFMT(thing.mode) | 0o600, thing.rdev, dir_fd=directory)
     return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-
-
-def _set_attributes(fd: int, thing: FileInfo, *, keeps_mode: bool) -> bool:
-    """Set those attributes of ``thing`` that differ.  Returns False if that is denied."""
-    path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
-    try:
-        if (st.st_uid, st.st_gid) != (thing.uid, thing.gid):
-            os.chown(path, thing.uid, thing.gid)
-        if stat.S_ISREG(thing.mode) or stat.S_ISDIR(thing.mode):
-            there = {os.fsencode(name): os.getxattr(path, name) for name in os.listxattr(path)}
-            for name in there.keys() - thing.xattrs.keys():
-                os.removexattr(path, name)
-            for name, value in thing.xattrs.items():
-                if there.get(name) != value:
-                    os.setxattr(path, name, value)
-        if not (stat.S_ISLNK(thing.mode) or keeps_mode) and os.fstat(fd).st_mode != thing.mode:
-            os.chmod(path, thing.mode & 0o7777)
-        if os.fstat(fd).st_mtime_ns != thing.mtime:
-            os.utime(path, ns=(thing.atime, thing.mtime))
-    except OSError as e:
-        if e.errno not in _DENIED:
-            raise
-        return False
-    return True

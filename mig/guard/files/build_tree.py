@@ -14,6 +14,7 @@ from pathlib import Path
 
 from mig.checkpoints.files.marks import BLANK, MADE, shown_as
 from mig.errors import MigError
+from mig.guard.files import attributes
 from mig.guard.files.table import Entry, Key, Table
 
 
@@ -58,7 +59,8 @@ def _set_attributes(entry: Entry, path: bytes) -> None:
     if not stat.S_ISLNK(entry.mode):
         os.chmod(path, entry.mode & 0o7777)  # chown may have cleared bits
         for name, value in entry.xattrs.items():
-            os.setxattr(path, name, value)
+            if attributes.is_portable(name):
+                os.setxattr(path, name, value)
         if not entry.known and (stat.S_ISREG(entry.mode) or stat.S_ISDIR(entry.mode)):
             os.setxattr(path, BLANK, MADE.pack(entry.size, entry.mode, entry.mtime))
     os.utime(path, ns=(entry.atime, entry.mtime), follow_symlinks=False)

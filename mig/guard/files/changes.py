@@ -15,6 +15,8 @@ import msgpack
 
 from mig.checkpoints.files.marks import BLANK, shown_as
 from mig.errors import MigError
+from mig.guard.files import attributes
+from mig.guard.files.attributes import Attributes
 from mig.guard.files.scan import stat_file
 from mig.guard.files.table import Entry, Table
 from mig.kernel import libc
@@ -43,6 +45,11 @@ class FileInfo(NamedTuple):
     was: tuple[int, int, int]
     """Its mode, size and mtime at the checkpoint."""
 
+    @property
+    def attributes(self) -> Attributes:
+        """Its mode, owner, group and extended attributes by name."""
+        return attributes.of(self.mode, self.uid, self.gid, self.xattrs)
+
 
 class Link(NamedTuple):
     """A name in a directory."""
@@ -63,6 +70,10 @@ class Changes:
     things: dict[int, FileInfo] = field(default_factory=dict)
     gone: list[Link] = field(default_factory=list)
     new: list[Link] = field(default_factory=list)
+    before: dict[int, Attributes] = field(default_factory=dict)
+    """For each changed file of home, the old values of the attributes that the job has replaced.  An older version has not recorded or
+    does not send them, and would not accept them in :meth:`pack`.
+    """
 
     def pack(self) -> bytes:
         """Serialize the changes for the transfer."""
@@ -80,6 +91,17 @@ class Changes:
         except (ValueError, TypeError, msgpack.UnpackException) as e:
             raise MigError(f"the received list of file changes is invalid: {e}") from e
         return out
+
+    def pack_before(self) -> bytes:
+        """Serialize :attr:`before` for the transfer."""
+        return bytes(msgpack.packb(list(self.before.items())))
+
+    def unpack_before(self, packed: bytes | bytearray) -> None:
+        """Set :attr:`before` from the result of :meth:`pack_before`.  Raises :class:`MigError`."""
+        try:
+            self.before = {int(number): dict(values) for number, values in msgpack.unpackb(packed)}
+        except (ValueError, TypeError, msgpack.UnpackException) as e:
+            raise MigError(f"the received list of attribute changes is invalid: {e}") from e
 
 
 @dataclass
@@ -161,7 +183,9 @@ def changes(tree: str, table: Table, laid: Layout) -> Changes:
     mentioned = {n for link in out.gone + out.new for n in (link.above, link.thing)} | {n for n, t in now.things.items() if t.changed}
     for number in mentioned:
         if number in now.things:
-            out.things[number] = now.things[number]
+            thing = out.things[number] = now.things[number]
+            if thing.changed and thing.origin and (e := now.was[number][0]).uid >= 0:
+                out.before[number] = attributes.replaced(attributes.of(e.mode, e.uid, e.gid, e.xattrs), thing.attributes)
         else:
             entry, path = now.was[number]
             out.things[number] = _gone(entry, path)

@@ -13,7 +13,7 @@ from mig.homefs.undo import files
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, write_all
 
-_THERE, _CHANGING, _BY_PATH, _LEFT = 0, 1, 2, 3
+_THERE, _CHANGING, _BY_PATH, _LEFT, _SHARED = 0, 1, 2, 3, 4
 
 
 class HandleJournal:
@@ -24,6 +24,8 @@ class HandleJournal:
         self.fds: dict[int, int] = {}
         self.changing: set[int] = set()
         """The files whose contents may be half written."""
+        self.shared: set[int] = set()
+        """The job's new directories that others have made too."""
         self._noted: set[int] = set()
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -44,6 +46,9 @@ class HandleJournal:
                 continue
             if kind == _LEFT:
                 left[number] = handle
+                continue
+            if kind == _SHARED:
+                self.shared.add(number)
                 continue
             if kind == _BY_PATH:
                 self._find_by_path(number, top, handle)
@@ -85,6 +90,11 @@ class HandleJournal:
             self._note(_BY_PATH, number, path, b"%d" % os.fstat(fd).st_ino)
         else:
             self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handle)
+
+    def add_shared(self, number: int) -> None:
+        """Record that others have made the job's new directory ``number`` too."""
+        self.shared.add(number)
+        self._note(_SHARED, number, b"", b"")
 
     def begin_change(self, number: int) -> None:
         """Record that the contents of the file ``number`` are about to be changed."""

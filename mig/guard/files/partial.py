@@ -21,6 +21,7 @@ import msgpack
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files import local_copies
 from mig.guard.files.origins import Origins, home_keys
+from mig.guard.files.scan import stat_file
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.credentials import Credentials
@@ -230,9 +231,11 @@ class BlankFiller:
                         os.link(first[key], to)
                 elif not (is_regular and origins.link(key, st, node.fd, name)):
                     _make_blank(there, st, to)
-                target = os.fsencode(os.readlink(to)) if stat.S_ISLNK(st.st_mode) else b""
-                inode, born = os.lstat(to).st_ino, libc.birth_time(to)
-                record = Listed(node.key[1], os.fsencode(name), inode, st.st_mode, st.st_size, st.st_mtime_ns, target, born, key)
+                fact = stat_file(os.fsencode(there))
+                record = Listed(
+                    node.key[1], os.fsencode(name), os.lstat(to).st_ino, st.st_mode, st.st_size, st.st_mtime_ns, fact.target,
+                    libc.birth_time(to), key, st.st_uid, st.st_gid, tuple(x for x in fact.xattrs.items() if x[0] != BLANK.encode()),
+                )  # fmt: skip
                 listed.append(msgpack.packb(record))
             with open(self._beside(LISTED), "ab") as f:
                 f.write(b"".join(listed))
@@ -318,6 +321,8 @@ def _make_blank(source: str, st: os.stat_result, to: str) -> None:
         os.truncate(to, st.st_size)
     os.chown(to, st.st_uid, st.st_gid, follow_symlinks=False)
     if stat.S_ISREG(st.st_mode) or stat.S_ISDIR(st.st_mode):
+        for inherited in {"system.posix_acl_access", "system.posix_acl_default"}.intersection(os.listxattr(to)):
+            os.removexattr(to, inherited)
         for attribute in os.listxattr(source):
             os.setxattr(to, attribute, os.getxattr(source, attribute))
         os.setxattr(to, BLANK, MADE.pack(st.st_size, st.st_mode, st.st_mtime_ns))

@@ -41,14 +41,16 @@ def give(conn: socket.socket, store: Replica, tree: str) -> None:
     Nothing may change the tree any more.  Raises like :func:`take`.
     """
     changed = changes(tree, *store.given())
-    packed = changed.pack()
-    wire.send(conn, **replicas.Results(size=len(packed), files=sum(t.size for t in changed.things.values() if t.is_here)).to_map())
+    packed, before, size = changed.pack(), changed.pack_before(), sum(t.size for t in changed.things.values() if t.is_here)
+    wire.send(conn, **replicas.Results(size=len(packed), files=size, before=len(before)).to_map())
     conn.sendall(packed)
     answer = read(wire.recv(conn), replicas.Own, replicas.Arrived)
     if not isinstance(answer, replicas.Own):
         return  # it has had all
     there = wire.unpack(wire.recv_exact(conn, _within(answer.size)))
-    paths = {n: p for n, p in _paths(tree).items()}
+    if answer.takes_before:
+        conn.sendall(before)
+    paths = _paths(tree)
     for number, digests in there["own"]:
         thing = changed.things[number]
         with open(paths[abs(number)], "rb", buffering=0) as f:
@@ -83,13 +85,16 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Outc
         return Outcome(**wire.unpack(whole.read_bytes()))
     changed = Changes.unpack(packed_changes)
     workdir.room_on_disk(Path(kept), told.files)
-    taken = as_user(kept, lambda: _take(conn, kept, changed, root, apart))
+    taken = as_user(kept, lambda: _take(conn, kept, changed, _within(told.before or 0), root, apart))
     wire.send(conn, **replicas.Arrived(bytes=taken.bytes).to_map())
     return taken
 
 
-def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: str) -> Outcome:
-    """Spool, apply and verify the changes.  Runs as the job's user, so it can do no more than the job could."""
+def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: str, apart: str) -> Outcome:
+    """Spool, apply and verify the changes.  Runs as the job's user, so it can do no more than the job could.
+
+    ``before``: bytes of :attr:`Changes.before` that the guard offers.
+    """
     taken, is_over = Outcome(), False
     with syscalls.as_root():
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
@@ -97,8 +102,10 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
     try:
         digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.changed_files()]
         packed = wire.dumps({"own": digests})
-        wire.send(conn, **replicas.Own(size=len(packed)).to_map())
+        wire.send(conn, **replicas.Own(size=len(packed), takes_before=True).to_map())
         conn.sendall(packed)
+        if before:
+            changed.unpack_before(wire.recv_exact(conn, before))
         came, sizes = dict[int, dict[int, bytes]]({number: {} for number, _ in digests}), list[tuple[int, int, int]]()
         for key, number, data in contents.receive(conn):
             if data is None or _number(key) not in came or number >= blocks(changed.things[_number(key)].size):

@@ -194,7 +194,8 @@ class Replica:
                     laid.inodes = [_DELETED + len(entries) if inode == e.inode else inode for inode in laid.inodes]
                 laid.births[e.inode] = e.born
                 places[e.inode] = len(entries)
-                entries.append(Entry(places[e.above], e.name, e.key, e.mode, 0, 0, e.size, 0, e.mtime, 0, e.target, False, {}))
+                entry = Entry(places[e.above], e.name, e.key, e.mode, e.uid, e.gid, e.size, 0, e.mtime, 0, e.target, False, dict(e.xattrs))
+                entries.append(entry)
                 laid.inodes.append(e.inode)
         return Table(self.table.mark, entries), laid
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import os
 import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from mig import wire
 from mig.checkpoints.disk import About, CheckpointDir
+from mig.checkpoints.files.marks import LISTED
 from mig.guard.files.store import Replica
 from mig.kernel.ready import readable
+from tests.support.kernel.guard_job import acl
 from tests.support.kernel.guard_trial import brought_home, copied, fetched
 from tests.support.kernel.homefs_host import Home, Host, home, host
 from tests.support.waiting import some
@@ -32,10 +38,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", some(zip(CASES), ("renamed file",), others=pytest.mark.thorough))
-def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
-    code, expected = CASES[case]
-    home.run(FILES)
+@contextlib.contextmanager
+def run_on_guard(home: Home, host: Host, code: str, expected: str) -> Iterator[tuple[Replica, Callable[[], list[str]]]]:
+    """Run ``code`` after a takeover, and provide the guard's store and a function that brings its results home."""
     with tempfile.TemporaryDirectory(prefix="mig-guard-") as kept:
         CheckpointDir(Path(kept)).open(About(1, 1, "", "job", 0, 0))
         home.ask("note use", file=f"{kept}/used")
@@ -55,5 +60,27 @@ def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
             assert job.communicate() == (f"{expected}\n", "") and fetches
         finally:
             guard.end()
-        assert brought_home(store, tree, kept, "/") == []
+        yield store, lambda: brought_home(store, tree, kept, "/")
         assert sorted(os.listdir(away := f"{home.here}/tree/far/away")) == sorted(os.listdir(f"{tree}{away}"))
+
+
+@pytest.mark.parametrize("case", some(zip(CASES), ("renamed file",), others=pytest.mark.thorough))
+def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
+    home.run(FILES)
+    with run_on_guard(home, host, *CASES[case]) as (_, come_home):
+        assert come_home() == []
+
+
+@pytest.mark.parametrize("is_older", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_attributes_of_a_file_that_was_fetched_later_are_merged(home: Home, host: Host, is_older: bool) -> None:
+    """It inherits no ACL on the guard.  In the store of an older version, a difference is a conflict."""
+    home.run(FILES + f"    os.chown('b', 5, 6); os.setxattr('b', 'user.a', b'old'); os.setxattr('.', 'system.posix_acl_default', {acl(7)})")
+    code = '[open(name, "w").write("new") for name in "ab"]; say(os.listxattr("b"))'
+    with run_on_guard(home, host, code, "['user.a']") as (store, come_home):
+        os.setxattr(b := Path(home.here, "tree/far/away/b"), "user.a", b"others")
+        if is_older:
+            records = msgpack.Unpacker(io.BytesIO((listed := store.directory / LISTED).read_bytes()))
+            listed.write_bytes(b"".join(msgpack.packb(record[:9]) for record in records))
+        assert come_home() == [str(b)] * is_older
+        assert (b.with_name("a").read_text(), b.read_text()) == ("new", "b" if is_older else "new")
+        assert {name: os.getxattr(b, name) for name in os.listxattr(b)} == {"user.a": b"others"}

@@ -5,67 +5,23 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import tempfile
-from collections.abc import Iterator
-from pathlib import Path
 
 import msgpack
 import pytest
 
-from mig.checkpoints.disk import About, CheckpointDir
+from mig.checkpoints.disk import About
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.origins import home_keys
-from mig.guard.files.store import Replica
 from mig.guard.job_output import apart_directory
-from mig.homefs.access_log import AccessLog
 from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as
-from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import libc
-from tests.support.kernel.guard_trial import brought_home, copied
-from tests.support.kernel.squashed import private_mounts, squashed
+from tests.support.kernel.guard_job import USER, Job, job
+from tests.support.kernel.squashed import squashed
 from tests.support.kernel.undo_picture import picture
 
-USER = 1000
-
-
-class Job:
-    """Of an ordinary user, with its files in ``here``, below the ``root`` of its home."""
-
-    def __init__(self, top: Path) -> None:
-        self.root, self.kept, self.tree = top / "root", top / "kept", top / "guard/tree"
-        self.here, self.there = self.root / "work", self.tree / "work"
-        self.here.mkdir(parents=True)
-        os.chown(self.here, USER, USER)
-        CheckpointDir(self.kept).open(About(1, 1, "", "job", USER, USER))
-
-    def write(self, path: Path, data: bytes) -> None:
-        path.write_bytes(data)
-        os.chown(path, USER, USER)
-
-    def take_over(self, *used: str) -> None:
-        using = AccessLog()
-        using.begin(str(self.kept / "used"))
-        for path in (self.root, self.here, *(self.here / name for name in used)):
-            with acting_as(User(USER, USER)):
-                fd = os.open(path, os.O_PATH)
-            using.note(fd)
-            os.close(fd)
-        using.close()
-        Generation(str(self.kept / "undo"), 0).close()
-        copied(Replica(self.tree.parent), str(self.kept), 0, str(self.root))
-        Replica(self.tree.parent).lay_out(self.tree)
-
-    def come_home(self, *, whole: bool = True) -> list[str]:
-        return brought_home(Replica(self.tree.parent), self.tree, str(self.kept), str(self.root), apart=f"{self.here}/apart", whole=whole)
-
-
-@pytest.fixture
-def job() -> Iterator[Job]:
-    with tempfile.TemporaryDirectory(prefix="mig-guard-") as top, private_mounts():
-        os.chmod(top, 0o755)
-        yield Job(Path(top))
+__all__ = ["job"]
 
 
 def test_results_that_do_not_fit_stay_at_the_guard(job: Job) -> None:
