@@ -26,7 +26,7 @@ class Link:
     """A connected socket that carries frames in order. Unsent frames are buffered, so callers must stay within the peer's credit.
 
     ``on_frame`` receives every frame except ACK. ``on_lost`` is called once if the peer disconnects or violates the protocol, but not
-    after :meth:`close`.
+    after :meth:`close`, nor after the peer has acknowledged FIN: it then has everything, and may close first.
     """
 
     def __init__(self, sock: socket.socket, on_frame: Callable[[Frame], None], on_lost: Callable[[Exception], None]) -> None:
@@ -48,6 +48,7 @@ class Link:
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._is_started = False
+        self._fin: asyncio.Future[None] | None = None
         self.open = True
 
     def start(self) -> None:
@@ -121,6 +122,8 @@ class Link:
         self._serial += 1
         serial, done = self._serial, self._loop.create_future()
         self._waiting[serial] = done
+        if kind is Kind.FIN:
+            self._fin = done
         try:
             self._frame_batch()
             (self._pass_barrier if overtakes else self._queue)(kind, number(serial))
@@ -145,8 +148,10 @@ class Link:
 
     def _lose(self, e: Exception) -> None:
         if self.open:
+            is_finished = self._fin is not None and self._fin.done() and not self._fin.cancelled()
             self.close()
-            self._on_lost(e)
+            if not is_finished:
+                self._on_lost(e)
 
     def _queue(self, kind: Kind, payload: bytes) -> None:
         if self._segments and kind not in _REPLIES:

@@ -16,6 +16,7 @@ import socket
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
+from mig import losses
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
 from mig.cell.resources.output_order import OutputOrder
@@ -71,6 +72,8 @@ class Proxies:
         self._missing: set[int] = set()
         self._released: list[int] = []
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
+        self._is_drained = False  # then the guest may have left, and home closes the channels
+        self._lost: list[tuple[Exception, str]] = []
 
     async def connect(self, dial: Callable[[External], Awaitable[socket.socket]]) -> None:
         """Open the channel of each external with ``dial``, four at a time."""
@@ -148,13 +151,14 @@ class Proxies:
             if e.id not in self.proxied:
                 continue
             sock = self._socks.pop(e.id)
+            lost = partial(self._on_lost, what="terminal" if e.kind == "tty" else f"pipe (descriptor {_descriptor(e)})")
             if e.mirrored:
-                self._live[e.id] = CellMirror(self._ours.pop(e.id), sock, guest.ends, _lost)
+                self._live[e.id] = CellMirror(self._ours.pop(e.id), sock, guest.ends, self._on_lost)
             elif e.kind == "pipe":
                 end = self._ours.pop(e.id)
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = cell_pipe(
-                    end, sock, e.dir, prefix=prefix, shared=e.shared, pids=guest.pids, ends=guest.ends, on_lost=_lost,
+                    end, sock, e.dir, prefix=prefix, shared=e.shared, pids=guest.pids, ends=guest.ends, on_lost=lost,
                     cgroup=str(guest.cell.guest_cgroup.path),
                 )  # fmt: skip
             elif e.kind == "socket":
@@ -163,10 +167,23 @@ class Proxies:
             else:
                 prefix = self.prefixes.pop(e.id, b"")
                 master = tty_masters[e.id]
-                self._live[e.id] = CellTerminal(master, sock, prefix=prefix, pids=guest.pids, on_lost=_lost, barrier=self.barrier)
+                self._live[e.id] = CellTerminal(master, sock, prefix=prefix, pids=guest.pids, on_lost=lost, barrier=self.barrier)
         self._order_outputs()
         for p in list(self._live.values()):
             p.start()
+
+    def _on_lost(self, e: Exception, what: str = "") -> None:
+        self._lost.append((e, what))
+        if not self._is_drained:
+            log.warning("a channel to the home agent is gone: %s", e)
+
+    def take_losses(self) -> list[str]:
+        """Return and forget a message for each pipe and terminal that has lost its channel while the guest was running here."""
+        if self._is_drained:
+            return []
+        lost, self._lost = self._lost, []
+        text = "its {} lost the connection to home ({}), so its input or output is incomplete; " + losses.RUN_AGAIN
+        return [text.format(what, e) for e, what in lost if what]
 
     def _outputs(self) -> list[tuple[External, CellOutput]]:
         return [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
@@ -201,7 +218,7 @@ class Proxies:
             self._keys.pop(number, None)
             self.externals[:] = [e for e in self.externals if e.id != number]
 
-        return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, _lost, self.barrier)
+        return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, self._on_lost, self.barrier)
 
     def adopt(self, e: External, end: socket.socket, connection: socket.socket, guest: Guest) -> None:
         """Start proxying a connection that the guest has made on this node. ``end`` is the peer of the guest's socket ``e``.
@@ -230,7 +247,7 @@ class Proxies:
 
     async def drain(self) -> dict[int, bytes]:
         """Flush the frozen guest's output to the agent, and return its unread input by external ID."""
-        rest = {}
+        rest, self._is_drained = {}, True
         for i, p in list(self._live.items()):
             await p.drain()
             if left := p.rest():
@@ -240,6 +257,10 @@ class Proxies:
 
     def resume(self) -> None:
         """Put unread input back and resume relaying after an aborted move."""
+        if self._is_drained:
+            self._is_drained, lost, self._lost = False, self._lost, []
+            for e, what in lost:
+                self._on_lost(e, what)
         for p in list(self._live.values()):
             p.resume()
 
@@ -331,7 +352,3 @@ class Proxies:
         self._socks.clear()
         self._ours.clear()
         self._real.clear()
-
-
-def _lost(e: Exception) -> None:
-    log.warning("a channel to the home agent is gone: %s", e)
