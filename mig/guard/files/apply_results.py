@@ -58,6 +58,9 @@ class ResultApplier:
         if not self._journal.is_again:
             for number, path in self._paths.items():
                 self._journal.add_path(number, self._root + path)
+                mode, _, mtime = changes.things[number].was
+                if stat.S_ISDIR(mode) and number in self._fds and os.fstat(self._fds[number]).st_mtime_ns != mtime:
+                    self._journal.add_shared(number)
             for n, path in enumerate(sorted(set(self._places.values())), 1):
                 self._journal.add_path(_PLACE + n, self._root + path)
             self._journal.sync()
@@ -172,6 +175,8 @@ class ResultApplier:
     def _may_change(self, number: int, thing: FileInfo, *, deletes: bool = False) -> bool:
         """Return whether the file can be changed without a conflict: either nobody else has changed it, or the job has not."""
         st = os.stat(self._fds[number])
+        if deletes and stat.S_ISLNK(st.st_mode) and os.readlink(b"", dir_fd=self._fds[number]) != thing.target:
+            return False
         return (
             number in self._journal.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
         )
@@ -264,14 +269,14 @@ class ResultApplier:
         """Set all attributes, those of directories last, because they may deny access to their contents."""
         changed = [(number, thing) for number, thing in self._changes.things.items() if thing.changed and self._file(number) >= 0]
         for number, thing in sorted(changed, key=lambda item: stat.S_ISDIR(item[1].mode)):
-            if number in self._journal.shared:
+            if (is_shared := number in self._journal.shared) and not thing.origin:
                 continue
             with _unless_denied(partial(self._conflict, number)):
                 if (merged := self._merge(number, thing)) is None:
                     self._conflict(number)
                 else:
                     attributes.write(self._file(number), *merged)
-            if number not in self._renamed_only and os.fstat(fd := self._file(number)).st_mtime_ns != thing.mtime:
+            if not (is_shared or number in self._renamed_only) and os.fstat(fd := self._file(number)).st_mtime_ns != thing.mtime:
                 with _unless_denied(lambda: None):  # the user may write to it, but does not own it
                     os.utime(f"/proc/self/fd/{fd}", ns=(thing.atime, thing.mtime))
 

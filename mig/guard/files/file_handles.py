@@ -25,7 +25,7 @@ class HandleJournal:
         self.changing: set[int] = set()
         """The files whose contents may be half written."""
         self.shared: set[int] = set()
-        """The job's new directories that others have made too."""
+        """The directories that others have made or changed too."""
         self._noted: set[int] = set()
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -92,7 +92,7 @@ class HandleJournal:
             self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handle)
 
     def add_shared(self, number: int) -> None:
-        """Record that others have made the job's new directory ``number`` too."""
+        """Record that others have made or changed the directory ``number`` too."""
         self.shared.add(number)
         self._note(_SHARED, number, b"", b"")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import time
 
 import msgpack
 import pytest
@@ -78,6 +79,28 @@ def test_neither_the_jobs_nor_others_writes_are_dropped(job: Job) -> None:
     assert job.come_home() == ["/work/deleted at home"]
     found = {str(f.relative_to(job.here)): f.read_bytes() for f in job.here.rglob("*") if f.is_file()}
     assert found == {"new name": b"by others", "write-only": b"by the job", "apart/work/deleted at home": b"by the job"}
+
+
+def test_a_symbolic_link_that_others_have_changed_too_is_left_alone(job: Job) -> None:
+    (job.here / "latest").symlink_to("old")
+    job.take_over()
+    for top, target in ((job.here, "others"), (job.there, "job")):
+        (top / "latest").unlink()
+        (top / "latest").symlink_to(target)
+        os.lchown(top / "latest", USER, USER)
+    assert job.come_home() == ["/work/latest"]
+    assert [os.readlink(job.here / path) for path in ("latest", "apart/work/latest")] == ["others", "job"]
+
+
+def test_the_mtime_of_a_directory_does_not_go_back(job: Job) -> None:
+    """make, backups and caches of listings would miss the file that others have added."""
+    job.take_over()
+    job.write(job.there / "result", b"job")
+    os.utime(job.there, ns=(0, job.here.stat().st_mtime_ns + 1))
+    time.sleep(0.02)
+    job.write(job.here / "other", b"others")
+    then = job.here.stat().st_mtime_ns
+    assert job.come_home() == [] and job.here.stat().st_mtime_ns >= then
 
 
 def test_results_come_into_a_directory_that_a_neighbour_has_made_too(job: Job) -> None:
