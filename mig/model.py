@@ -130,6 +130,11 @@ class External(Mapped):
     two_way: bool = False  # pipe: the write end of one that the tree reads too; where both are one pipe, its key is the twin_key
     paged: bool = False  # output pipe: its reader is a pager, such as less
 
+    @property
+    def carries_results(self) -> bool:
+        """Whether it is an output pipe other than standard error.  Programs read those; people read terminals and standard error."""
+        return self.kind == "pipe" and self.dir == "w" and any(fd != 2 for _, fd in self.holders)
+
 
 def twin_key(key: str) -> str:
     """Convert between the key of a pipe and the key of its write end, which is a pipe of its own in a cell on a host."""

@@ -12,6 +12,8 @@ from mig.kernel import syscalls
 
 _FALLBACK = "/var/tmp"
 """The output directory for a job whose own directory is gone, is not writable, or is on another machine."""
+DIVERTED = "its guard took it over, so the rest of its output is in "
+"""The start of the warning that names the output file."""
 
 
 def open_output(about: About, *, on_guard: bool = False) -> tuple[int, str]:

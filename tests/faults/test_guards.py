@@ -64,7 +64,7 @@ def test_what_a_job_uses_for_the_first_time_is_there(lab: LabUnderTest) -> None:
 
 @pytest.mark.thorough
 def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Expected) -> None:
-    """It runs at home, which stops it before the guard goes on; who waits for it hears how it has ended."""
+    """It runs at home, which stops it before the guard goes on; who reads its pipe hears that the output is cut short."""
     job = Guarded(lab, "cut-off", "-h")
     lab.cut(HOME)
     lab.wait_for(job.taken_over, "its guard goes on with it")
@@ -73,7 +73,9 @@ def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Ex
     lab.wait_for(lambda: job.has_been(HOME, "guard", "taken over"), "home knows")
     job.let_end_there()
     home_has_all(lab, job, expected)
-    job.end()
+    r = lab.wait_for(lambda: job.result, "its caller hears of its end")
+    assert r.stdout != expected[0] and expected[0].startswith(r.stdout)
+    assert r.returncode == os.EX_IOERR and f"the rest of its output is in {job.directory}/mosrun-" in r.stderr, r
 
 
 @pytest.mark.long

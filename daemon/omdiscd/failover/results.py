@@ -16,6 +16,7 @@ from mig.checkpoints.files import findings
 from mig.errors import MigError
 from mig.guard import state
 from mig.guard.client import SILENT, ask
+from mig.guard.job_output import DIVERTED
 from mig.guard.state import Guarded
 from mig.kernel import pidfd
 from mig.messages import nodes
@@ -98,7 +99,8 @@ class ResultFetcher:
         why += f"; its output since the failover is in {out}" if out else ""
         apart = f"others have changed {', '.join(conflicts[:5])}, too, or home denies that: its own version is in {report['apart']}"
         why += f"; {apart}" if conflicts else ""
-        warnings = await asyncio.to_thread(findings.add_warnings, kept, [apart] if conflicts else [])  # its agent prints them
+        new = [apart] * bool(conflicts) + [DIVERTED + out] * bool(out)
+        warnings = await asyncio.to_thread(findings.add_warnings, kept, new)  # its agent prints them
         if not status and (conflicts or _NOT_ROLLED_BACK in warnings):
             status = os.EX_IOERR << 8
         self.events.add("guard", pid=about.pid, comm=about.comm, outcome="came home", status=status, reason=why, conflicts=conflicts)

@@ -27,14 +27,15 @@ from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.agent.signals import SignalForwarder
 from mig.agent.stall_reason import Cause
-from mig.agent.termination.exit_report import ExitReport
-from mig.checkpoints import CUT_OFF, exclusion
+from mig.agent.termination.exit_report import UNRELIABLE, ExitReport
+from mig.checkpoints import CUT_OFF, exclusion, hung_mounts
 from mig.checkpoints.disk import ENDED, CheckpointDir, Damaged
 from mig.checkpoints.files import findings
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as guard_state
 from mig.guard.client import clock
+from mig.guard.job_output import DIVERTED
 from mig.guard.state import Guarded
 from mig.kernel import pidfd, procfs
 from mig.messages import orders
@@ -328,8 +329,7 @@ class Supervisor:
         e = next((e for e in g.facts.externals if e.id == external), None)
         what = f"its output to {e.key if e else external} differs from byte {at} after its checkpoint: {text}"
         g.emit("differs", "ended" if strict else "goes on", reason=what)
-        # Programs read pipes and would take the spliced output for a result; people read terminals and standard error.
-        is_result = e is None or (e.kind == "pipe" and any(fd != 2 for _, fd in e.holders))
+        is_result = e is None or e.carries_results
         self._exit_report.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
         if strict:
             g.post(lc.CellLost(what, is_final=True))
@@ -355,10 +355,13 @@ class Supervisor:
         kept.record_takeover("taken")
         while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
             await asyncio.sleep(RENEWED_S)
+        status, outputs = int(note.removeprefix(ENDED)), [e for e in g.facts.externals if e.kind != "socket" and "w" in e.dir]
         with g.reporting_errors():
-            job_stderr.warn(g.pid, g.name, findings.read(kept).warnings)
+            job_stderr.warn(g.pid, g.name, warnings := [w for w in findings.read(kept).warnings if outputs or not w.startswith(DIVERTED)])
+            if any(w.startswith(DIVERTED) for w in warnings) and any(e.carries_results for e in outputs):
+                status = status or UNRELIABLE << 8
         await asyncio.to_thread(kept.forget)
-        await self._deputy.end(int(note.removeprefix(ENDED)))
+        await self._deputy.end(status)
         g.post(lc.Finished())
 
     # -- home shuts down -------------------------------------------------------------------------------------------------------
