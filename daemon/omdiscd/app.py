@@ -35,6 +35,7 @@ from omdiscd.events import Events
 from omdiscd.failover import restart
 from omdiscd.failover.guards import Guards
 from omdiscd.failover.results import ResultFetcher
+from omdiscd.failover.stopped_jobs import StoppedJobs
 from omdiscd.gossip import addresses, node_id
 from omdiscd.gossip.discovery import Discovery, clock
 from omdiscd.gossip.netwatch import NetWatch
@@ -210,7 +211,7 @@ class Daemon:
             self.balancer.run, self._recover, self.evictor.run, self.stored.run, self.netwatch.run, self.facts.run, self.results.run,
             Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run, self.exporter.run,
             self.services.run, self.balancer.spread_steps, self.step_starts.run, _keep_sweeping,
-            lambda: restart.retry_interrupted(self.events),
+            lambda: restart.retry_interrupted(self.events), (stopped := StoppedJobs()).run,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in pollers), *map(lasting, background))]
         waiting = asyncio.ensure_future(stop.wait())
@@ -221,6 +222,7 @@ class Daemon:
             done, _ = await asyncio.wait([*tasks, waiting], return_when=asyncio.FIRST_COMPLETED)
             for t in done - {waiting}:
                 t.result()  # components never return, so this raises the exception that stopped one
+            await stopped.scan()
             await shutdown.drain(self.blocks, self.evictor, self.peers.coming)
         finally:
             if self.restarting:

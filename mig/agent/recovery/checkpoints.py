@@ -359,6 +359,7 @@ class Checkpoints:
         img, state = await asyncio.to_thread(old.load, number)
         if (sandbox := state.facts.sandbox) is not None and sandbox.view:
             self._resources.set_view(View.reopen(sandbox, has_given=bool(state.facts.shared_files)))
+        await self.files.scan(old)
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)

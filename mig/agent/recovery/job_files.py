@@ -105,10 +105,10 @@ class JobFiles:
                 needed += map(Entry.from_map, self._kept.state(number).files or ())
         Copies(self._kept.directory / COPIES).keep_only(needed)
 
-    async def scan(self) -> None:
-        """Record which temporary files others have changed since the checkpoints."""
+    async def scan(self, adopted: CheckpointDir | None = None) -> None:
+        """Record which temporary files others have changed since the checkpoints; those in ``adopted``, before their undo, if given."""
         try:
-            await asyncio.to_thread(self._scanner.scan)
+            await asyncio.to_thread((self._scanner if adopted is None else outdated.Scanner(adopted)).scan)
         except (OSError, RuntimeError, Damaged, records.Damaged) as e:  # RuntimeError: no thread. The next scan makes up for it
             log.warning("others' changes to its temporary files cannot be recorded: %s", e)
 

@@ -37,7 +37,7 @@ def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Ent
             for e in (Entry.from_map(m) for last in other.numbers()[-1:] for m in other.state(last).files or ()):
                 if e.use & USED and (own := near.get(e.path)) and (own.digest, own.target) != (e.digest, e.target):
                     claimed.add(e.path)
-            claimed.update(changed(str(other.undo)))
+            claimed.update(path for path, _ in changes(str(other.undo)))
     return {path for path in near if accesses.is_below(path, claimed)}
 
 
@@ -49,9 +49,8 @@ def note_restored(kept: disk.CheckpointDir, manifest: Sequence[Entry]) -> None:
 
 
 def restored(kept: disk.CheckpointDir) -> set[bytes]:
-    """Return the paths that the user's other jobs have restored since the boot.  One that is missing again was deleted on purpose."""
-    own = _restored_by(kept)
-    return {path for other in own.parent.glob("*.paths") if other != own for path in other.read_bytes().split(b"\0")}
+    """Return the paths that the user's recoveries have restored since the boot.  One that is missing again was deleted on purpose."""
+    return {path for job in _restored_by(kept).parent.glob("*.paths") for path in job.read_bytes().split(b"\0")}
 
 
 def _restored_by(kept: disk.CheckpointDir) -> Path:
@@ -59,16 +58,16 @@ def _restored_by(kept: disk.CheckpointDir) -> Path:
     return paths.RUN / f"restored-{about.uid}-{pidfd.boot_id()[:8]}" / f"{about.began}.paths"  # a recovery changes the job's name
 
 
-def changed(undo: str, since: int = 0) -> Iterator[bytes]:
-    """Yield the paths of the files and names that were changed after the mark ``since``, according to the undo log ``undo``."""
+def changes(undo: str, since: int = 0) -> Iterator[tuple[bytes, bool]]:
+    """Yield each path that the undo log ``undo`` has after the mark ``since``, and whether the name was changed rather than the file."""
     for number in (n for n in numbers_in(undo) if n >= since):
         directories: dict[int, bytes] = {}
         for record, _ in r.whole(Path(directory_of(undo, number), "log").read_bytes()):
             if isinstance(record, r.Found) and stat.S_ISDIR(record.mode):
                 directories[record.slot] = record.path
             elif isinstance(record, r.Found):
-                yield record.path
+                yield record.path, False
             elif isinstance(record, r.NAMES) and record.directory in directories:  # else the job has created that directory
-                yield os.path.join(directories[record.directory], record.name)
+                yield os.path.join(directories[record.directory], record.name), True
             if isinstance(record, r.Rename) and record.new_directory in directories:
-                yield os.path.join(directories[record.new_directory], record.new_name)
+                yield os.path.join(directories[record.new_directory], record.new_name), True

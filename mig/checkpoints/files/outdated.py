@@ -11,46 +11,73 @@ import os
 import stat
 import threading
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import msgpack
 
 from mig.checkpoints.disk import CheckpointDir, Damaged
 from mig.checkpoints.files import ACCESSES, APPEARED, OUTDATED, accesses, other_jobs, own_files, removed
-from mig.checkpoints.files.entry import Entry
+from mig.checkpoints.files.entry import LISTING, Entry
 from mig.checkpoints.home_files import user_of
 from mig.homefs.undo import files
 from mig.homefs.undo.rollback.rights import acting_as
-from mig.homefs.undo.rollback.volatile_dirs import is_volatile
+from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
+from mig.kernel import libc, pidfd
 
 SCAN_S = 5.0
 """Seconds between two scans.  A power failure loses about as much on a disk."""
 
 
+@dataclass
+class _Watched:
+    """The temporary files of the checkpoint of the time ``taken``."""
+
+    taken: float = 0.0
+    entries: list[Entry] = field(default_factory=list)
+    listings: list[Entry] = field(default_factory=list)
+    renamed: set[bytes] = field(default_factory=set)
+    """The names that the job itself is known to have removed or replaced since."""
+    written: set[tuple[int, int]] = field(default_factory=set)
+    """The files that it is known to have changed since."""
+
+
 class Scanner:
-    """The comparison of a running job's checkpoints with /tmp.  Thread-safe."""
+    """The comparison of a job's checkpoints with /tmp.  Thread-safe."""
 
     def __init__(self, kept: CheckpointDir) -> None:
         self._kept, self._lock = kept, threading.Lock()
-        self._watched: dict[int, tuple[float, list[Entry], list[Entry]]] = {}
-        """By checkpoint: its time, its temporary files, and those of them that the job itself is not known to have changed since."""
+        self._watched: dict[int, _Watched] = {}
         self.vanished: set[bytes] = set()
         """The result of :func:`vanished` at the job's restart.  It stays on record for another boot."""
 
     def scan(self) -> None:
-        """Bring the record up to date.  Blocks; raises ``OSError`` and ``Damaged``."""
+        """Bring the record up to date; after a boot, only add to it.  Blocks; raises ``OSError`` and ``Damaged``."""
         with self._lock:
             self._watched = {n: self._watched.get(n) or self._load(n) for n in self._kept.numbers()}
             before, now = _read(self._kept, OUTDATED), {}
-            for number, (taken, _, entries) in self._watched.items():
-                if (paths := self._differing(entries)) and paths != before.get(taken):
-                    own = set(other_jobs.changed(str(self._kept.undo), number))
-                    keys = {(e.dev, e.ino) for e in entries if accesses.is_below(e.path, own)}
-                    entries[:] = [e for e in entries if (e.dev, e.ino) not in keys]
-                    paths = sorted({*paths} & {*self._differing(entries)})  # again, because a rollback may have emptied the log meanwhile
-                if paths:
-                    now[taken] = paths
+            has_booted = any(w.entries for w in self._watched.values()) and self._kept.about().boot != pidfd.boot_id()
+            for number, w in self._watched.items():
+                entries, known = self._since_boot(w) if has_booted else w.entries, set(before.get(w.taken, ()))
+                if (paths := self._differing(w, entries)) - known:
+                    changes = list(other_jobs.changes(str(self._kept.undo), number))
+                    w.renamed.update(path for path, is_name in changes if is_name)
+                    own = {path for path, _ in changes}
+                    w.written.update((e.dev, e.ino) for e in entries if accesses.is_below(e.path, own))
+                    paths &= self._differing(w, entries)  # again, because a rollback may have emptied the log meanwhile
+                if paths := paths | known if has_booted else paths:
+                    now[w.taken] = sorted(paths)
             self._store(OUTDATED, now)
-            self._store(APPEARED, {taken: new for taken, listed, _ in self._watched.values() if (new := self._beside(listed))})
+            if not has_booted:
+                self._store(APPEARED, {w.taken: new for w in self._watched.values() if (new := self._beside(w.entries))})
+
+    def _since_boot(self, w: _Watched) -> list[Entry]:
+        """Return the entries whose absence the boot does not explain: a recovery has restored them, or it has not emptied their /tmp."""
+        restored, user = other_jobs.restored(self._kept), user_of(self._kept)
+        inodes = {e.path: e.ino for e in w.entries} | {path: inode for e in w.listings for path, inode in removed.listed_names(e)}
+        with acting_as(user):
+            left = [path for path, inode in inodes.items() if path not in restored and _has_survived(path, inode, user.uid, w.taken)]
+        tops = tuple(top for top in VOLATILE if any(path.startswith(top) for path in left))
+        return [e for e in w.entries if e.path in restored or e.path.startswith(tops)]
 
     def _store(self, name: str, paths: dict[float, list[bytes]]) -> None:
         if paths != _read(self._kept, name):
@@ -68,19 +95,30 @@ class Scanner:
                 found.update([directory + b"/"] if paths[room:] else paths)
         return sorted(found | self.vanished)
 
-    def _load(self, number: int) -> tuple[float, list[Entry], list[Entry]]:
+    def _load(self, number: int) -> _Watched:
         with contextlib.suppress(Damaged):  # it is never used, or was pruned just now
             state = self._kept.state(number)
             if not (state.facts.has_view or self._kept.about().root):
-                entries = [e for e in map(Entry.from_map, state.files or ()) if e.ino and is_volatile(e.path)]
-                return state.taken, entries, list(entries)
-        return 0.0, [], []
+                entries = [e for e in map(Entry.from_map, state.files or ()) if is_volatile(e.path)]
+                return _Watched(state.taken, [e for e in entries if e.ino], [e for e in entries if e.use == LISTING])
+        return _Watched()
 
-    def _differing(self, entries: Sequence[Entry]) -> list[bytes]:
+    def _differing(self, w: _Watched, entries: Sequence[Entry]) -> set[bytes]:
+        """Return the paths of those ``entries`` that differ in a way that the job's known changes do not explain."""
         if not entries:
-            return []
+            return set()
         with acting_as(user_of(self._kept)):
-            return sorted(e.path for e in entries if (st := own_files.lstat(e.path)) is None or not e.resembles(st))
+            found = [(e, own_files.lstat(e.path)) for e in entries if not accesses.is_below(e.path, w.renamed)]
+        return {e.path for e, st in found if st is None or not (e.resembles(st) or (e.dev, e.ino) in w.written)}
+
+
+def _has_survived(path: bytes, inode: int, uid: int, taken: float) -> bool:
+    """Return whether ``path`` is the same file of the user ``uid`` as at the time ``taken``.  A boot spares some of the system's."""
+    if (st := own_files.lstat(path)) is None or (st.st_ino, st.st_uid) != (inode, uid):
+        return False
+    with contextlib.suppress(FileNotFoundError, PermissionError):
+        return 0 < (libc.birth_time(path) if stat.S_ISDIR(st.st_mode) else st.st_ctime_ns) <= taken * 1e9
+    return False
 
 
 def after_boot(kept: CheckpointDir, number: int, taken: float, manifest: Sequence[Entry]) -> tuple[set[bytes], set[bytes]]:

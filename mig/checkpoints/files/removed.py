@@ -48,16 +48,22 @@ def _listing(directory: bytes, names: list[bytes], boot: bytes) -> Entry:
     return Entry(directory + b"/", 0, 0, 0, 0, 0, 0, 0, LISTING, boot, target=b"\0".join(names))
 
 
+def listed_names(listing: Entry) -> Iterator[tuple[bytes, int]]:
+    """Yield the path and inode number of each name in ``listing``."""
+    for inode, _, name in (item.partition(b"/") for item in listing.target.split(b"\0")):
+        yield listing.path + name, int(inode)
+
+
 def missing(manifest: Iterable[Entry]) -> list[bytes]:
     """Return the paths in the manifest's listings that a boot has removed, or that another file has taken since."""
     boot, out = pidfd.boot_id().encode(), []
     for e in manifest:
-        for inode, _, name in (item.partition(b"/") for item in e.target.split(b"\0")) if e.use == LISTING and e.digest != boot else ():
+        for path, inode in listed_names(e) if e.use == LISTING and e.digest != boot else ():
             try:
-                is_same = os.lstat(e.path + name).st_ino == int(inode)
+                is_same = os.lstat(path).st_ino == inode
             except OSError:
                 is_same = False
-            out += [] if is_same else [(e.path + name).rstrip(b"/")]
+            out += [] if is_same else [path.rstrip(b"/")]
     return out
 
 

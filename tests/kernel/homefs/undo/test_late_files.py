@@ -18,11 +18,12 @@ from mig.checkpoints.disk import About, CheckpointDir, State
 from mig.checkpoints.files import ACCESSES, findings, outdated
 from mig.checkpoints.files.entry import USED, Entry
 from mig.criu import images
+from mig.kernel import pidfd
 from mig.model import ProcessFacts
 
 
 def test_only_the_files_of_others_have_vanished(tmp_path: Path) -> None:
-    (kept := CheckpointDir(tmp_path / "job")).open(About(7, 1, "", "job", 0, 0))
+    (kept := CheckpointDir(tmp_path / "job")).open(About(7, 1, pidfd.boot_id(), "job", 0, 0))
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         top, facts = Path(name), ProcessFacts(7, 1, "", "job", 0, 0, 1, 7, 7, 0, 0, [7], [7])
         kept.begin(1, 0)
