@@ -132,6 +132,8 @@ SAVED = Work(60.0)
 """Timeout for a checkpoint's dump to finish; the guest cannot move until then."""
 UNDOING = Work(3600.0)
 """Timeout for rolling home's files back to a checkpoint."""
+MOUNT_ANSWERS = Work(2.0)
+"""How long a restart takes before the job's file systems are probed, and how long each may then take before it is reported as hung."""
 RECOVERED = Work(15.0)
 """Timeout for resolving a move whose agent died."""
 FIRST_ORDER = Work(60.0)

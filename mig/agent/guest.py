@@ -13,7 +13,7 @@ from typing import Any
 
 from mig import paths
 from mig.agent.lifecycle import Event, Instruction, Life
-from mig.agent.stall_reason import StallReasons
+from mig.agent.stall_reason import Cause, StallReasons
 from mig.control_socket import ControlSocket, Order
 from mig.inspect.facts import gather
 from mig.kernel import pidfd, procfs
@@ -90,6 +90,12 @@ class HomeGuest:
         """Change fields of the row, except its state, which follows the life cycle."""
         for name, value in fields.items():
             setattr(self.row, name, value)
+
+    def show_hung_mount(self, why: str) -> None:
+        """Show and report that the guest's restart waits for a file system; an empty ``why`` ends that."""
+        self.stalls.set(Cause.MOUNT, why)
+        if why:
+            self.emit("recover", "waits", reason=why)
 
     def set_host(self, host: NodeInfo) -> None:
         """Record that the guest is on this node from now on."""

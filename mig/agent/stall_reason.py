@@ -10,6 +10,7 @@ class Cause(IntEnum):
     """The causes of a stall. If several apply, the first is shown."""
 
     OUTPUT = auto()  # the guest has exited, and nobody reads its last output
+    MOUNT = auto()  # its restart waits for a file system
     RESTART = auto()  # it cannot be restarted from its checkpoint yet
     GUARD = auto()  # its guard does not permit it to run
     FILE = auto()  # on a guard: it needs a file that only its home has

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 from mig import eventloop
 from mig.agent.cgroups import Placement
-from mig.checkpoints import disk
+from mig.checkpoints import disk, hung_mounts
 from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
@@ -146,8 +146,16 @@ def output(kept: CheckpointDir, about: About, *, on_guard: bool) -> str:
 async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
     """Run ``mosctl recover`` for a job, and wait for it to exit."""
     what = f"{about.comm} ({about.pid})"
+
+    def show(why: str) -> None:
+        waiting.pop(kept.name, None)
+        if why:
+            waiting[kept.name] = why
+            events.add("recover", pid=about.pid, comm=about.comm, outcome="waits", reason=why)
+
     try:
-        file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
+        async with hung_mounts.watched(kept, show):
+            file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
         command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
         child = subprocess.Popen(  # it must outlive omdiscd, and asyncio kills a child whose transport is collected
             ["/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *command], user=about.uid, group=about.gid,

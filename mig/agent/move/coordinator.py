@@ -338,7 +338,7 @@ class MoveCoordinator:
 
     async def may_resume(self) -> bool:
         """Return whether a restarted guest's files are unchanged since its restart.  If they are not, it is restarted once more."""
-        if await self._job_files.are_unchanged():
+        if await self._job_files.are_unchanged(self._guest.show_hung_mount):
             return True
         self._guest.post(CellLost("a file that it uses has changed while it waited for a node"))
         return False

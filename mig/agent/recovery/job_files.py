@@ -7,11 +7,13 @@ import contextlib
 import fcntl
 import logging
 import os
+from collections.abc import Callable
 from typing import Any
 
 from mig import timeouts
 from mig.agent.resources.fileserver_link import WHO_KILLED, FileServerLink
 from mig.agent.resources.resources import Resources
+from mig.checkpoints import hung_mounts
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses, findings, other_jobs, outdated, removed, scratch
 from mig.checkpoints.files.copies import Copies
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 
 _NAMED = 10
 """The most files that one error names."""
+_TOO_LONG = "it has read a file whose path is longer than 4095 bytes"
 
 
 class JobFiles:
@@ -167,12 +170,16 @@ class JobFiles:
         self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large
         unmounted = [f"{point} no longer has what was mounted there at the checkpoint" for point in verdict.unmounted]
+        unknown = [_TOO_LONG] * verdict.is_incomplete
         if verdict.fatal or (not force and (unmounted or lost or verdict.changed)):
-            reasons = unmounted + verdict.fatal + ([] if force else lost + verdict.changed)
+            reasons = unmounted + verdict.fatal + ([] if force else unknown + lost + verdict.changed)
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
             hint = f"{'mount it again' if unmounted else 'put them back as they were'}, then: mosctl recover {kept.name}"
             hint += "" if verdict.fatal else f"; or resume with them as they are now: mosctl recover --force {kept.name}"
             raise CannotMove("files that it uses are not as they were at its checkpoint", reasons=reasons[:_NAMED] + more, hint=hint)
+        if unknown and not force:
+            hint = f"if nobody has changed its inputs since the checkpoint: mosctl recover --force {kept.name}"
+            raise CannotMove("its inputs cannot be compared with those at its checkpoint", reasons=unknown, hint=hint)
 
     def on_adopted(self) -> None:
         """Drop the logs of reads, because a new process has adopted the checkpoint."""
@@ -207,9 +214,15 @@ class JobFiles:
         what = f"{', '.join(names[:_NAMED])}{more}, which others had changed or deleted,"
         return [f"{what} came back as of its checkpoint; check its results"] if names else []
 
-    async def are_unchanged(self) -> bool:
-        """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node."""
-        return self._inputs is None or await asyncio.to_thread(self._inputs.still_hold)
+    async def are_unchanged(self, show: Callable[[str], None]) -> bool:
+        """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node.
+
+        ``show``: see :func:`mig.checkpoints.hung_mounts.watched`.
+        """
+        if self._inputs is None:
+            return True
+        async with hung_mounts.watched(self._kept, show):
+            return await asyncio.to_thread(self._inputs.still_hold)
 
     def on_running(self) -> None:
         """Stop verifying, because the restarted job has opened its files."""

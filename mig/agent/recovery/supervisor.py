@@ -255,7 +255,8 @@ class Supervisor:
             g.stalls.set(Cause.GUARD, self._guard.stall_reason if self._guard.left_s <= 0 else "")
             await self._guard.wait_for_permit()
             g.stalls.clear(Cause.GUARD)
-            point = await self._store(fenced_at)
+            async with hung_mounts.watched(self._checkpoints.kept, g.show_hung_mount):
+                point = await self._store(fenced_at)
             self._signals.replay(self._checkpoints.signals_since_restart_point())
             self._children.on_restart(self._checkpoints.restart_point)
             self._schedule_next()
@@ -403,7 +404,7 @@ class Supervisor:
         g.post(lc.MoveAdvanced(lc.Move.SETTLING))
         try:
             old = CheckpointDir.named(order.checkpoint.partition("/")[0])
-            async with exclusion.exclusive(old, g.node.name):
+            async with exclusion.exclusive(old, g.node.name), hung_mounts.watched(old, g.show_hung_mount):
                 taken = await self._revive(order, old)
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot be resumed: {e}")

@@ -48,6 +48,8 @@ class Verdict:
     """Directories that the job had read to their end, and in which it gets names again if it reads on."""
     old: dict[str, str] = field(default_factory=dict)
     """Open or mapped files that were replaced, each with the copy that the job continues with."""
+    is_incomplete: bool = False
+    """Whether the job has read a file whose path is too long to be logged."""
 
 
 class Inputs:
@@ -83,7 +85,7 @@ class Inputs:
 
     def check(self) -> Verdict:
         """Compare all files with their recorded state, and return the verdict.  Raises ``OSError``."""
-        self._seen, verdict = self._versions(), Verdict(old=dict(self.verdict.old))
+        self._seen, verdict = self._versions(), Verdict(old=dict(self.verdict.old), is_incomplete=self._since.is_incomplete)
         for path, needs in self._open.items():
             e = self._manifest.get(path)
             with self._found(path) as fd:
@@ -104,8 +106,6 @@ class Inputs:
                     verdict.changed.append(f"{e.name} {_UNCERTAIN}")
                 elif e.is_sampled(fd):
                     verdict.sampled.append(e.name)
-        if self._since.is_incomplete:
-            verdict.changed.append("it has read a file whose path is longer than 4095 bytes, and which cannot be compared")
         for point, e in self._mount_points.items():
             is_held = any(mount_table.is_below(path, point) for path in self._open)
             if (is_held or e.links) and not self._is_mounted(point, e):
