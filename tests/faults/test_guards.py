@@ -62,20 +62,29 @@ def test_what_a_job_uses_for_the_first_time_is_there(lab: LabUnderTest) -> None:
     lab.wait_for(lambda: not checkpoints(lab), "its checkpoints go")
 
 
+class InScript(Guarded):
+    """A step of a script, with which it shares an output and an input."""
+
+    wrapper = ("sh", "-c", 'exec 3> "$PWD.shared" 4< /etc/hostname; "$@"; status=$?; echo script >&3; exit $status', "sh")
+
+
 @pytest.mark.thorough
 def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Expected) -> None:
     """It runs at home, which stops it before the guard goes on; who reads its pipe hears that the output is cut short."""
-    job = Guarded(lab, "cut-off", "-h")
+    job = InScript(lab, "cut-off", "-h")
     lab.cut(HOME)
     lab.wait_for(job.taken_over, "its guard goes on with it")
     assert job.running() != [HOME]
     lab.heal(HOME)
     lab.wait_for(lambda: job.has_been(HOME, "guard", "taken over"), "home knows")
+    lab.path(GUARD, f"/var/lib/mig/guards/{job.name}/files/tree{job.directory}.shared").write_text("job\n")
     job.let_end_there()
     home_has_all(lab, job, expected)
     r = lab.wait_for(lambda: job.result, "its caller hears of its end")
     assert r.stdout != expected[0] and expected[0].startswith(r.stdout)
     assert r.returncode == os.EX_IOERR and f"the rest of its output is in {job.directory}/mosrun-" in r.stderr, r
+    assert lab.path(HOME, f"{job.directory}.shared").read_text() == "job\nscript\n"
+    assert "its position in /etc/hostname" in r.stderr
 
 
 @pytest.mark.long
@@ -191,6 +200,7 @@ def test_somebody_wants_the_job_at_its_guard(lab: LabUnderTest, expected: Expect
     lab.wait_for(lambda: job.has_been(HOME, "guard", "taken over"), "home knows")
     job.let_end_there()
     home_has_all(lab, job, expected)
+    assert lab.wait_for(lambda: job.result, "its caller hears of its end").returncode == os.EX_IOERR
 
 
 @pytest.mark.long

@@ -99,7 +99,7 @@ class ResultFetcher:
         why += f"; its output since the failover is in {out}" if out else ""
         apart = f"others have changed {', '.join(conflicts[:5])}, too, or home denies that: its own version is in {report['apart']}"
         why += f"; {apart}" if conflicts else ""
-        new = [apart] * bool(conflicts) + [DIVERTED + out] * bool(out)
+        new = [apart] * bool(conflicts) + [DIVERTED + (out or f"the terminal of mosctl recover on {name}")]
         warnings = await asyncio.to_thread(findings.add_warnings, kept, new)  # its agent prints them
         if not status and (conflicts or _NOT_ROLLED_BACK in warnings):
             status = os.EX_IOERR << 8

@@ -8,7 +8,7 @@ import logging
 import signal
 import time
 
-from mig import faults, job_stderr, systemd
+from mig import faults, systemd
 from mig.agent import cgroups
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -27,7 +27,8 @@ from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.agent.signals import SignalForwarder
 from mig.agent.stall_reason import Cause
-from mig.agent.termination.exit_report import UNRELIABLE, ExitReport
+from mig.agent.termination import after_takeover
+from mig.agent.termination.exit_report import ExitReport
 from mig.checkpoints import CUT_OFF, exclusion, hung_mounts
 from mig.checkpoints.disk import ENDED, CheckpointDir, Damaged
 from mig.checkpoints.files import findings
@@ -35,7 +36,6 @@ from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as guard_state
 from mig.guard.client import clock
-from mig.guard.job_output import DIVERTED
 from mig.guard.state import Guarded
 from mig.kernel import pidfd, procfs
 from mig.messages import orders
@@ -356,11 +356,7 @@ class Supervisor:
         kept.record_takeover("taken")
         while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
             await asyncio.sleep(RENEWED_S)
-        status, outputs = int(note.removeprefix(ENDED)), [e for e in g.facts.externals if e.kind != "socket" and "w" in e.dir]
-        with g.reporting_errors():
-            job_stderr.warn(g.pid, g.name, warnings := [w for w in findings.read(kept).warnings if outputs or not w.startswith(DIVERTED)])
-            if any(w.startswith(DIVERTED) for w in warnings) and any(e.carries_results for e in outputs):
-                status = status or UNRELIABLE << 8
+        status = after_takeover.settle(g, self._resources.externals, kept, int(note.removeprefix(ENDED)))
         await asyncio.to_thread(kept.forget)
         await self._deputy.end(status)
         g.post(lc.Finished())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import itertools
 import logging
 import os
@@ -316,6 +317,19 @@ class Externals:
                 with contextlib.suppress(OSError):
                     now = os.lseek(self._files[i], 0, os.SEEK_CUR)
                     os.lseek(self._files[i], at if now == left_at else max(at, now), os.SEEK_SET)
+
+    def skip_guards_output(self) -> dict[str, bool]:
+        """Move the shared offsets behind what the job has written on its guard, so that the next writer at home does not overwrite it.
+
+        Return the paths of the shared inputs, whose offsets there are not known, each with whether it has moved since the job's start.
+        """
+        inputs = {}
+        for i, fd in self._files.items():
+            if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+                os.lseek(fd, 0, os.SEEK_END)
+            elif (at := os.lseek(fd, 0, os.SEEK_CUR)) < os.fstat(fd).st_size:
+                inputs[os.readlink(f"/proc/self/fd/{fd}")] = at != self._left_at.get(i)
+        return inputs
 
     def close(self) -> None:
         """Close everything; idempotent."""
