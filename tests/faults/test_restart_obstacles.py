@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Callable
 
@@ -9,6 +10,7 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME
+from tests.support.faults.checkpointed_job import checkpoints
 from tests.support.faults.script_job import Script
 
 pytestmark = pytest.mark.thorough
@@ -79,3 +81,19 @@ def test_a_mount_that_hangs_is_named(lab: LabUnderTest, dies: str) -> None:
         lab.signal(HOME, server, signal.SIGKILL)
     job.go("a")
     assert job.result() == "old\n"
+
+
+def test_recover_adds_no_input_and_reports_output_that_it_cannot_write(lab: LabUnderTest) -> None:
+    """The job's input had ended, and its last output fits into its pipe."""
+    text = "echo $$ > pid; exec 3< input; step a; cat > result; echo output; : > done"
+    job = Script(lab, "pumped", text, "-N", "n2", setup="echo old > input", caller="echo one | {} | cat")
+    job.at("a")
+    job.pid = int(lab.path(HOME, f"{job.directory}/pid").read_text())
+    job.save()
+    job.sh("echo new > input")
+    job.kill_host()
+    job.stopped("lost", "lost")
+    job.go("a")
+    (name,) = checkpoints(lab)
+    r = lab.run(HOME, f"echo two | mosctl recover --force {name} > /dev/full", 1000)
+    assert (job.result(), r.returncode, "No space left" in r.stderr) == ("one\n", os.EX_IOERR, True)

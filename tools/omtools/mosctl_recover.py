@@ -7,8 +7,10 @@ terminal, and its exit status becomes mosctl's.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
+import select
 import signal
 import socket
 import sys
@@ -17,29 +19,64 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from mig import process_names
 from mig.checkpoints import CUT_OFF
 from mig.errors import MigError
 from mig.kernel import libc, procfs
+from mig.kernel.fullio import write_all
 from omtools.client import Client, Lost
 
+T = TypeVar("T")
 TRIES = 200
 """Attempts to fork with the job's PID, which a concurrent fork elsewhere may take first."""
 WAIT_S = 3600.0
 """Timeout in seconds for a recovery request, which includes rolling back the job's files at home."""
 
 
+class Pump(threading.Thread):
+    """A thread that copies the job's ``what`` (input or output) from ``source`` to ``to``, and then closes both."""
+
+    def __init__(self, source: int, to: int, what: str) -> None:
+        super().__init__(daemon=what == "input")
+        self._source, self._to, self._what = source, to, what
+        self.has_failed = False
+
+    def run(self) -> None:
+        is_terminal = os.isatty(self._source)
+        try:
+            while data := _when_ready(self._source, select.POLLIN, partial(os.read, self._source, 1 << 16)):
+                while data:
+                    data = data[_when_ready(self._to, select.POLLOUT, partial(os.write, self._to, data)) :]
+        except OSError as e:
+            if e.errno != errno.EPIPE and not (e.errno == errno.EIO and is_terminal):  # the reader has left, or the pty is closed
+                self.has_failed = True
+                with contextlib.suppress(OSError):  # it may be the same file
+                    write_all(2, f"mosctl: the job's {self._what} is incomplete: {e.strerror}\n".encode())
+        os.close(self._source)
+        os.close(self._to)
+
+
+def _when_ready(fd: int, events: int, call: Callable[[], T]) -> T:
+    """Repeat ``call`` until it does not block: whoever shares ``fd`` may have set O_NONBLOCK."""
+    (poll := select.poll()).register(fd, events)
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            return call()
+        poll.poll()
+
+
 class Restarted(NamedTuple):
-    """A restarted job: its deputy, a child of this process, and the threads that copy its output. ``pid`` is 0 if its old process lives."""
+    """A restarted job: its deputy, a child of this process, and the threads that copy its pipes. ``pid`` is 0 if its old process lives."""
 
     pid: int
-    pumps: list[threading.Thread]
+    pumps: list[Pump]
 
     def wait(self) -> int:
-        """Wait for the job to exit, and return its exit status."""
-        return _wait(self.pid, self.pumps) if self.pid else 0
+        """Wait for the job to exit, and return its exit status; 74 in place of 0 if its input or output could not be copied."""
+        status = _wait(self.pid, [p for p in self.pumps if not p.daemon]) if self.pid else 0
+        return status or os.EX_IOERR * any(p.has_failed for p in self.pumps)
 
 
 def start(name: str, *, force: bool = False) -> Restarted:
@@ -70,7 +107,7 @@ def start(name: str, *, force: bool = False) -> Restarted:
         os.close(fd)  # the job's deputy has them
     for pump in pumps:
         pump.start()
-    return Restarted(pid, [p for p in pumps if not p.daemon])
+    return Restarted(pid, pumps)
 
 
 def _cancel(placeholder: socket.socket) -> None:
@@ -140,7 +177,7 @@ def _becomes_deputy(pid: int) -> bool:
     return False
 
 
-def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.Thread], int]:
+def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[Pump], int]:
     """Create a replacement descriptor for each pipe and terminal that the job had.
 
     Return the descriptors by id, the threads that copy data between them and mosctl's own, and the pty that was created because mosctl
@@ -148,7 +185,7 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.T
     """
     ends: dict[int, int] = {}
     terminal = -1
-    pumps: list[threading.Thread] = []
+    pumps: list[Pump] = []
     for need in needs:
         own = next((fd for fd in need["fds"] if fd in (0, 1, 2)), None)
         if need["kind"] == "tty":
@@ -156,32 +193,24 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.T
             if own < 0:
                 master, own = os.openpty()
                 terminal = own
-                pumps.append(threading.Thread(target=_pump, args=(master, os.dup(1))))
+                pumps.append(Pump(master, os.dup(1), "output"))
             ends[int(need["id"])] = own
             continue
         r, w = os.pipe()
         if need["dir"] == "r":
             ends[int(need["id"])] = r
-            if not need.get("ended") and (own is None or os.path.samestat(os.fstat(own), os.stat(os.devnull))):
-                continue  # keep the write end open: EOF would make the job mistake partial input for all of it
-            source = os.dup(own) if own is not None else os.open(os.devnull, os.O_RDONLY)
-            pumps.append(threading.Thread(target=_pump, args=(source, w), daemon=True))
+            if need.get("ended"):  # the checkpoint has all of it
+                os.close(w)
+            elif own is not None and not os.path.samestat(os.fstat(own), os.stat(os.devnull)):
+                pumps.append(Pump(os.dup(own), w, "input"))
+            # else the write end stays open: EOF would make the job mistake partial input for all of it
         else:
             ends[int(need["id"])] = w
-            pumps.append(threading.Thread(target=_pump, args=(r, os.dup(own if own is not None else 1))))
+            pumps.append(Pump(r, os.dup(own if own is not None else 1), "output"))
     return ends, pumps, terminal
 
 
-def _pump(source: int, to: int) -> None:
-    with contextlib.suppress(OSError):
-        while data := os.read(source, 1 << 16):
-            while data:
-                data = data[os.write(to, data) :]
-    os.close(source)
-    os.close(to)
-
-
-def _wait(pid: int, pumps: list[threading.Thread]) -> int:
+def _wait(pid: int, pumps: list[Pump]) -> int:
     """Wait for the job to exit, and return its status as a shell would. Ctrl-C and Ctrl-Z go to the job; mosctl stops when the job
     stops.
     """

@@ -15,13 +15,14 @@ STEP = "step() { : > $D/at-$1; until [ -e $D/go-$1 ]; do sleep 0.1; done; }\n"
 class Script:
     """A bash script as a job with checkpoints.  At ``step NAME`` it waits for the test."""
 
-    def __init__(self, lab: LabUnderTest, name: str, text: str, *options: str, setup: str = "true") -> None:
+    def __init__(self, lab: LabUnderTest, name: str, text: str, *options: str, setup: str = "true", caller: str = "{} >/dev/null") -> None:
+        """``caller``: the command line around the job's."""
         self.lab, self.directory = lab, f"/var/tmp/{name}"
         lab.admit_as_real(True)
         lab.run(HOME, ["sh", "-c", 'mkdir "$0" && cat > "$0/job.sh"', self.directory], 1000, input=STEP + text, check=True)
         self.sh(setup)
-        command = f"D={self.directory} exec mosrun -q -A 1h {' '.join(options)} bash job.sh >/dev/null 2>&1"
-        self.pid = lab.spawn(HOME, command, uid=1000, cwd=self.directory)
+        command = f"D={self.directory} exec mosrun -q -A 1h {' '.join(options)} bash job.sh"
+        self.pid = lab.spawn(HOME, caller.format(f"{command} 2>/dev/null"), uid=1000, cwd=self.directory)
 
     def sh(self, command: str, uid: int = 1000) -> None:
         self.lab.run(HOME, f"cd {self.directory} && {command}", uid, check=True)
