@@ -222,7 +222,7 @@ class Daemon:
             done, _ = await asyncio.wait([*tasks, waiting], return_when=asyncio.FIRST_COMPLETED)
             for t in done - {waiting}:
                 t.result()  # components never return, so this raises the exception that stopped one
-            await stopped.scan()
+            await stopped.scan_at_shutdown()
             await shutdown.drain(self.blocks, self.evictor, self.peers.coming)
         finally:
             if self.restarting:

@@ -12,9 +12,12 @@ from mig.checkpoints.files import outdated
 from mig.homefs.undo import records
 from mig.kernel import pidfd
 from mig.model import ProcessId
-from mig.tasks import paced
+from mig.tasks import paced, wait_for
 
 log = logging.getLogger(__name__)
+
+_SHUTDOWN_S = 2.0
+"""Seconds for which the last scan may delay the evacuation of this node's guests."""
 
 
 class StoppedJobs:
@@ -29,6 +32,13 @@ class StoppedJobs:
         while True:
             async with paced(outdated.SCAN_S):
                 await self.scan()
+
+    async def scan_at_shutdown(self) -> None:
+        """Like :meth:`scan`, but neither fail nor wait for a file system that hangs."""
+        try:
+            await wait_for(self.scan(), _SHUTDOWN_S)
+        except OSError as e:  # includes the timeout
+            log.warning("the last changes to the temporary files of stopped jobs are not recorded: %r", e)
 
     async def scan(self) -> None:
         """Bring the record of each such job up to date."""
