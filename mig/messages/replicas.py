@@ -60,7 +60,7 @@ class Results(Message, op="results", by="the guard"):
     files: int
     """Bytes of all files that may come."""
     before: int | None = None
-    """Bytes of the old values of the attributes that the job has changed. They follow after ``own``, if that asks for them."""
+    """Bytes of the old attributes and checksums of the files that the job has changed. They follow after ``own``, if that asks for them."""
 
 
 @record(frozen=True, kw_only=True)

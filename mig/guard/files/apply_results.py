@@ -17,6 +17,7 @@ from mig.errors import MigError
 from mig.guard.files import attributes, disk_space, local_copies
 from mig.guard.files.attributes import Attributes
 from mig.guard.files.changes import Changes, FileInfo, Link
+from mig.guard.files.contents import digest
 from mig.guard.files.file_handles import HandleJournal
 from mig.guard.files.table import BLOCK
 from mig.homefs.undo.rollback import rights
@@ -51,6 +52,7 @@ class ResultApplier:
         self._renamed_only = set[int]()
         """Files whose contents the job has not changed, and others have: they stay as they are."""
         self._writing = set[int]()
+        self._differing, self._written_at_home, self._written_by_job = set[int](), set[int](), set[int]()
         self._aside: dict[int, tuple[int, bytes]] = {}
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
@@ -78,6 +80,13 @@ class ResultApplier:
                 with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
                     yield number, fd
 
+    def compare_contents(self, at_home: Mapping[int, bytes], on_guard: Mapping[int, bytes]) -> None:
+        """Find, by their block digests, the changed files whose size and mtime may hide that.  Call before :meth:`put_names`."""
+        self._differing = {number for number, digests in at_home.items() if digests and digests != on_guard[number]}
+        known = self._changes.checksums
+        self._written_at_home = {number for number in self._differing & known.keys() if digest(at_home[number]) != known[number]}
+        self._written_by_job = {number for number in on_guard.keys() & known.keys() if digest(on_guard[number]) != known[number]}
+
     def check_space(self, blocks: Iterable[tuple[int, int, int]]) -> None:
         """Check that ``blocks`` fit on home's disks (:func:`mig.guard.files.disk_space.check`).  Call before :meth:`put_names`."""
         disk_space.check(self._changes, self._fds, blocks)
@@ -101,7 +110,7 @@ class ResultApplier:
             if not (thing.origin and thing.changed) or number in self._apart_of:
                 continue
             if number not in self._fds:  # others have deleted it
-                if stat.S_ISREG(thing.mode) and not _is_unchanged(thing):
+                if stat.S_ISREG(thing.mode) and not self._is_unchanged(number, thing):
                     self._set_apart(number, thing)
                 else:
                     self._renamed_only.add(number)
@@ -109,7 +118,7 @@ class ResultApplier:
                 self._set_apart(number, thing)
                 if stat.S_ISREG(thing.mode) and number not in self._apart_of:  # a blank: the contents are others'
                     self._renamed_only.add(number)
-            elif _is_unchanged(thing) and number not in self._journal.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
+            elif self._is_unchanged(number, thing) and number not in self._journal.changing and not self._is_as_it_was(number, thing):
                 self._renamed_only.add(number)
 
     def _is(self, number: int, st: os.stat_result | None) -> bool:
@@ -177,9 +186,21 @@ class ResultApplier:
         st = os.stat(self._fds[number])
         if deletes and stat.S_ISLNK(st.st_mode) and os.readlink(b"", dir_fd=self._fds[number]) != thing.target:
             return False
-        return (
-            number in self._journal.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
-        )
+        if number in self._journal.changing or self._is_as_it_was(number, thing) or (self._is_unchanged(number, thing) and not deletes):
+            return True
+        is_as_now = (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)  # from an earlier attempt
+        return is_as_now and number not in self._differing
+
+    def _is_as_it_was(self, number: int, thing: FileInfo) -> bool:
+        """Return whether a file at home is still as it was at the checkpoint."""
+        st, (mode, size, mtime) = os.stat(self._fds[number]), thing.was
+        if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode) or number in self._written_at_home:
+            return False
+        return not stat.S_ISREG(mode) or (st.st_size, st.st_mtime_ns) == (size, mtime)
+
+    def _is_unchanged(self, number: int, thing: FileInfo) -> bool:
+        """Return whether the job has left the file's mode, contents and mtime unchanged."""
+        return (thing.mode, thing.size, thing.mtime) == thing.was and number not in self._written_by_job
 
     def _attributes_clash(self, number: int, thing: FileInfo) -> bool:
         if number not in self._journal.changing:
@@ -356,24 +377,6 @@ def _look(directory: int, name: bytes) -> os.stat_result | None:
         return os.stat(name, dir_fd=directory, follow_symlinks=False)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return None
-
-
-def _is_as_it_was(st: os.stat_result, thing: FileInfo) -> bool:
-    """Return whether a file at home is still as it was at the checkpoint."""
-    mode, size, mtime = thing.was
-    if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode):
-        return False
-    return not stat.S_ISREG(mode) or (st.st_size, st.st_mtime_ns) == (size, mtime)
-
-
-def _is_as_now(st: os.stat_result, thing: FileInfo) -> bool:
-    """Return whether a file at home is already as the job has left it, from an earlier attempt."""
-    return (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)
-
-
-def _is_unchanged(thing: FileInfo) -> bool:
-    """Return whether the job has left the file's mode, size and mtime unchanged."""
-    return (thing.mode, thing.size, thing.mtime) == thing.was
 
 
 def _make(thing: FileInfo, name: bytes, directory: int) -> int:

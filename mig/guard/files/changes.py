@@ -17,6 +17,7 @@ from mig.checkpoints.files.marks import BLANK, shown_as
 from mig.errors import MigError
 from mig.guard.files import attributes
 from mig.guard.files.attributes import Attributes
+from mig.guard.files.contents import digest
 from mig.guard.files.scan import stat_file
 from mig.guard.files.table import Entry, Table
 from mig.kernel import libc
@@ -74,6 +75,8 @@ class Changes:
     """For each changed file of home, the old values of the attributes that the job has replaced.  An older version has not recorded or
     does not send them, and would not accept them in :meth:`pack`.
     """
+    checksums: dict[int, bytes] = field(default_factory=dict)
+    """Likewise the digest of each one's block digests at the checkpoint, if the guard has had its contents then."""
 
     def pack(self) -> bytes:
         """Serialize the changes for the transfer."""
@@ -93,13 +96,14 @@ class Changes:
         return out
 
     def pack_before(self) -> bytes:
-        """Serialize :attr:`before` for the transfer."""
-        return bytes(msgpack.packb(list(self.before.items())))
+        """Serialize :attr:`before` and :attr:`checksums` for the transfer."""
+        return bytes(msgpack.packb([list(self.before.items()), list(self.checksums.items())]))
 
     def unpack_before(self, packed: bytes | bytearray) -> None:
-        """Set :attr:`before` from the result of :meth:`pack_before`.  Raises :class:`MigError`."""
+        """Set :attr:`before` and :attr:`checksums` from the result of :meth:`pack_before`.  Raises :class:`MigError`."""
         try:
-            self.before = {int(number): dict(values) for number, values in msgpack.unpackb(packed)}
+            before, checksums = msgpack.unpackb(packed)
+            self.before, self.checksums = {int(number): dict(values) for number, values in before}, dict(checksums)
         except (ValueError, TypeError, msgpack.UnpackException) as e:
             raise MigError(f"the received list of attribute changes is invalid: {e}") from e
 
@@ -186,6 +190,8 @@ def changes(tree: str, table: Table, laid: Layout) -> Changes:
             thing = out.things[number] = now.things[number]
             if thing.changed and thing.origin and (e := now.was[number][0]).uid >= 0:
                 out.before[number] = attributes.replaced(attributes.of(e.mode, e.uid, e.gid, e.xattrs), thing.attributes)
+                if (content := table.contents.get(e.key)) is not None and content.digests and content[:2] == (e.size, e.mtime):
+                    out.checksums[number] = digest(content.digests)
         else:
             entry, path = now.was[number]
             out.things[number] = _gone(entry, path)

@@ -116,11 +116,13 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
             sizes += [(_number(key), number * BLOCK, len(data))] if data else []
         contents.end(contents.InFile(spool))
         spool.seek(0)
+        final = {number: _merged(came[number], had, changed.things[number].size) for number, had in digests}
+        putting.compare_contents(dict(digests), final)
         putting.check_space(sizes)
         putting.put_names()
         for key, number, data in contents.receive(contents.InFile(spool)):
             putting.write(_number(key), data or b"", number * BLOCK)
-        putting.verify({number: _merged(came[number], had, changed.things[number].size) for number, had in digests}, root)
+        putting.verify(final, root)
         putting.finish()
         putting.sync(root)
         taken.files, taken.conflicts = sum(t.changed for t in changed.things.values()), sorted(set(putting.conflicts))

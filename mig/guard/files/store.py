@@ -197,7 +197,7 @@ class Replica:
                 entry = Entry(places[e.above], e.name, e.key, e.mode, e.uid, e.gid, e.size, 0, e.mtime, 0, e.target, False, dict(e.xattrs))
                 entries.append(entry)
                 laid.inodes.append(e.inode)
-        return Table(self.table.mark, entries), laid
+        return Table(self.table.mark, entries, self.table.contents), laid
 
     def forget(self) -> None:
         """Remove the whole replica."""

@@ -81,6 +81,30 @@ def test_neither_the_jobs_nor_others_writes_are_dropped(job: Job) -> None:
     assert found == {"new name": b"by others", "write-only": b"by the job", "apart/work/deleted at home": b"by the job"}
 
 
+@pytest.mark.parametrize(
+    ("by_others", "by_job", "at_home", "apart"),
+    [
+        ("hidden", "write", b"other", b"jobs!"), ("write", "hidden", b"other", b"jobs!"), ("hidden", "hidden", b"other", b"jobs!"),
+        ("hidden", "none", b"other", None), ("none", "hidden", b"jobs!", None), ("delete", "hidden", None, b"jobs!"),
+    ],
+)  # fmt: skip
+def test_a_change_that_keeps_size_and_mtime_is_not_lost(
+    job: Job, by_others: str, by_job: str, at_home: bytes | None, apart: bytes | None
+) -> None:
+    """Editors of tags and metadata restore the mtime.  The job also gives the file a new ctime."""
+    job.write(job.here / "it", bytes(300_000) + b"first")
+    job.take_over("it")
+    for file, how, data in ((job.here / "it", by_others, b"other"), (job.there / "it", by_job, b"jobs!")):
+        st = file.stat()
+        if how in ("write", "hidden"):
+            file.write_bytes(bytes(300_000) + data)
+        os.utime(file, ns=(st.st_atime_ns, st.st_mtime_ns + 10**9 * (how == "write")))
+        if how == "delete":
+            file.unlink()
+    assert job.come_home() == ["/work/it"] * bool(apart)
+    assert [f.read_bytes()[-5:] if f.exists() else None for f in (job.here / "it", job.here / "apart/work/it")] == [at_home, apart]
+
+
 def test_a_symbolic_link_that_others_have_changed_too_is_left_alone(job: Job) -> None:
     (job.here / "latest").symlink_to("old")
     job.take_over()
