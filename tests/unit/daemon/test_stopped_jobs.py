@@ -4,7 +4,6 @@ import asyncio
 import errno
 
 import pytest
-
 from omdiscd.failover import stopped_jobs
 
 
