@@ -385,6 +385,10 @@ class HostSource(SourceBase):
 
     # -- steps -----------------------------------------------------------------------------------------------------------------
 
+    def may_resume(self) -> bool:
+        """Return False if the guest has to stay frozen until it is at home."""
+        return not (self.keeper.tracers.opens or self.keeper.tracers.opens.is_stalled)
+
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`SourceBase._not_now`."""
         known = {e.id for e in self.facts.externals}

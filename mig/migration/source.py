@@ -54,7 +54,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
-from mig.migration import home_locks, mapped_locks, workdir
+from mig.migration import comparisons, home_locks, mapped_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -451,17 +451,24 @@ class SourceBase:
         limit = timeouts.BETWEEN()
         deadline = time.monotonic() + limit
         with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
-            while True:
+            for attempt in itertools.count():
+                may_choose = self._renumbered and attempt < comparisons.ATTEMPTS and not self.group.is_freeze_requested()
                 waiting = await short_writes.freeze(self.group)
                 self._wait_for_exiting()
                 self.calls = restart_syscalls.interrupted(waiting)
-                if not (why := self._not_now(waiting, diag)):
+                comparing = comparisons.Comparisons(waiting if may_choose and self.may_resume() and time.monotonic() < deadline else ())
+                if not (why := self._not_now(waiting, diag)) and not comparing:
                     return
                 self.calls = []
                 self.group.thaw()
-                if time.monotonic() > deadline:
+                if why and time.monotonic() > deadline:
                     raise MoveFailed(f"for {limit:g} s {why}")
+                await comparing.wait_until_run()
                 await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program
+
+    def may_resume(self) -> bool:
+        """Return whether the frozen tree may be thawed only to find a better moment."""
+        return True
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why CRIU cannot dump the frozen tree in its current state, or "" if it can. For example, a vfork parent cannot be
