@@ -343,7 +343,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 		sequential_reads_close(in.nodeid, b.handle);
 	if (in.opcode == FUSE_READ && sequential_reads_answer(c, &in, &b.read, message))
 		return 0;
-	ssize_t unqueued = in.opcode == FUSE_WRITE ? defer_write(c, &in, &b.write, message) : answer(c, &in, &b, message) - 1;
+	ssize_t unqueued = in.opcode == FUSE_WRITE ? defer_write(c, &in, &b.write, message) : answer(c, &in, &b, message) ? 0 : -1;
 	int is_answered = unqueued >= 0;
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
