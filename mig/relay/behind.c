@@ -34,16 +34,6 @@ enum { QUEUED_WRITE = 256 << 10 }; /* a larger one is not copied into an empty q
 enum { SHARED_MS = 50 }; /* for so long after another request, the next one waits behind at most one chunk */
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
-/* A request that awaits its reply. */
-struct request {
-	struct request *next;
-	struct conn *conn;
-	uint64_t unique, confirms;
-	uint32_t opcode, invalidations;
-	struct delegation wanted;
-	int only_reads;
-};
-
 union body {
 	uint64_t handle;
 	struct fuse_open_in open;
@@ -56,7 +46,6 @@ union body {
 };
 
 static struct cache *mount;    /* identifies the connections of the mount; NULL: write-behind is off */
-static struct request *requests;
 static struct delegation handles[HANDLES];
 static uint32_t epoch;         /* incrementing it revokes all delegations */
 static int has_locks;          /* the mount has had a lock request, so closing a file may release a lock */
@@ -71,29 +60,6 @@ int behind_has(const struct conn *c)
 int behind_is_valid(const struct delegation *d)
 {
 	return d->epoch == epoch && d->generation == cache_invalidations(mount, d->node);
-}
-
-/* Return whether a request may occupy its connection's thread at home. A SETLKW waits in a thread of its own. */
-static int occupies(const struct request *r)
-{
-	return r->opcode != FUSE_SETLKW && r->opcode != FUSE_RELEASE && r->opcode != FUSE_RELEASEDIR;
-}
-
-/* Return whether home may be working on a request, of the connection c or else of any. */
-static int is_busy(const struct conn *c)
-{
-	for (struct request *r = requests; r; r = r->next)
-		if ((!c || r->conn == c) && occupies(r))
-			return 1;
-	return 0;
-}
-
-static int holds_up_writes(void)
-{
-	for (struct request *r = requests; r; r = r->next)
-		if (occupies(r) && (r->opcode != FUSE_READ || !sequential_reads_are_leased(mount, r->wanted.node, r->wanted.handle)))
-			return 1;
-	return 0;
 }
 
 int behind_send_read(struct conn *c, const void *request, size_t n)
@@ -112,7 +78,7 @@ int behind_send_read(struct conn *c, const void *request, size_t n)
 
 static int may_promise(size_t cost)
 {
-	return !is_busy(NULL) && queue_unconfirmed() + cost <= WINDOW;
+	return !home_is_busy(NULL) && queue_unconfirmed() + cost <= WINDOW;
 }
 
 /* Answer a request that has no result, if it may be promised at that cost. The caller must then queue it. */
@@ -148,7 +114,7 @@ static ssize_t defer_write(struct conn *c, const struct fuse_in_header *in, cons
 	size_t headers = sizeof *in + sizeof *w;
 	if (!d || !d->is_writable || d->uid != in->uid || d->gid != in->gid || in->len != headers + w->size || w->offset > MAX_OFFSET)
 		return -1;
-	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || holds_up_writes() || !bulk_may_promise(d, w))
+	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || home_holds_up_writes(mount) || !bulk_may_promise(d, w))
 		return -1;
 	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
 		return -1;
@@ -241,7 +207,7 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
  * unlike that of an unused prefetch. */
 static int postpone(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
 {
-	if (queue_size() >= WINDOW / 2 || is_busy(NULL))
+	if (queue_size() >= WINDOW / 2 || home_is_busy(NULL))
 		return 0;
 	if (in->opcode == FUSE_FORGET)
 		return !!(in->unique ? queue_append : queue_append_lazily)(c, message, in->len);
@@ -289,18 +255,18 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 	*r = (struct request){requests, c, in->unique, queue_promised(), in->opcode, cache_all_invalidations(mount),
 			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0, 0},
 			      fuse_only_reads(in->opcode, b->open.flags)};
-	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !is_busy(NULL));
+	int wants_names = early_readdir_request(in, b->open.flags, r->wanted.generation + epoch, !home_is_busy(NULL));
 	if (wants_names)
 		fuse_add_flag(message, WANTS_NAMES);
 	int commits = in->opcode == FUSE_FSYNC && was_locked[in->nodeid % NODES]; /* a database's next transaction begins with a stat or read */
 	int expects_stat = attributes_expect_stat(in);
-	if (attributes_await(in, r->wanted.generation, epoch, !is_busy(NULL), wants_names || commits || expects_stat))
+	if (attributes_await(in, r->wanted.generation, epoch, !home_is_busy(NULL), wants_names || commits || expects_stat))
 		fuse_add_flag(message, WANTS_ATTRIBUTES | (expects_stat ? EXPECTS_STAT : 0));
-	if (in->uid && !is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
+	if (in->uid && !home_is_busy(NULL) && xattrs_await(c, in, message + sizeof *in))
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
-	if (own_writes_request(in, message + sizeof *in, !is_busy(NULL)))
+	if (own_writes_request(in, message + sizeof *in, !home_is_busy(NULL)))
 		fuse_add_flag(message, WANTS_DELEGATION);
-	reopen_request(in, message, !is_busy(NULL));
+	reopen_request(in, message, !home_is_busy(NULL));
 	requests = r;
 	if (in->opcode != FUSE_READ)
 		other_request_at = now_ms();
@@ -446,28 +412,12 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 
 int behind_is_idle(const struct conn *c)
 {
-	return behind_has(c) && !is_busy(NULL);
-}
-
-int behind_is_changing(void)
-{
-	for (struct request *r = requests; r; r = r->next)
-		if (!r->only_reads)
-			return 1;
-	return 0;
-}
-
-int behind_may_change(uint64_t node)
-{
-	for (struct request *r = requests; r; r = r->next)
-		if (!r->only_reads && r->wanted.node == node)
-			return 1;
-	return 0;
+	return behind_has(c) && !home_is_busy(NULL);
 }
 
 static int may_return_locks(const struct conn *c)
 {
-	return locks_must_return() && !queue_is_due() && !is_busy(c);
+	return locks_must_return() && !queue_is_due() && !home_is_busy(c);
 }
 
 int behind_timeout(const struct conn *c)

@@ -22,10 +22,25 @@ struct delegation {
 	long wide_until; /* as now_ms: its writes may use the WIDE_WINDOW */
 };
 
+/* A request that awaits its reply. */
+struct request {
+	struct request *next;
+	struct conn *conn;
+	uint64_t unique, confirms;
+	uint32_t opcode, invalidations;
+	struct delegation wanted;
+	int only_reads;
+};
+
 /* behind.c */
 int behind_is_valid(const struct delegation *d); /* whether nothing has revoked it */
 int behind_send_read(struct conn *c, const void *request, size_t n); /* a READ of the relay's own; 0: not now, because of other requests */
-int behind_may_change(uint64_t node);                                /* whether home may be executing a request that changes the node */
+
+/* outstanding.c */
+extern struct request *requests;
+int home_is_busy(const struct conn *c);              /* whether it may be working on a request, of the connection c or else of any */
+int home_holds_up_writes(const struct cache *mount); /* likewise, apart from the READs of leased files */
+int behind_may_change(uint64_t node);                /* whether home may be executing a request that changes the node */
 
 /* queue.c; message: a whole request that the relay has answered; cost: what it adds to the promises, 0 if nothing needs to wait for it */
 int queue_start(void); /* 0: no memory, or it has been started before */
