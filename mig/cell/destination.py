@@ -89,8 +89,8 @@ class DestinationKeeper(KeeperBase):
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
-        self.restored_mappings = RestoredMappings()
         """What the user is told when the guest runs."""
+        self.restored_mappings = RestoredMappings()
         name = f"{self.facts.comm} ({self.row.pid})"
         self.older_home = None if request.children else OlderHome(name, has_checkpoints=bool(request.saves))
         self.buffers = ReceiveBuffers(lambda: self.guest.pids(), lambda text: self.network.warn(text), lambda: self.prepared.cell.init_pid)
