@@ -379,7 +379,7 @@ class RunningKeeper(DestinationKeeper):
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
         if not self.held:  # CRIU changes the registers
             self.tracers.opens.check()
-        self.doubts += losses.take(self.node.name) + self.proxies.take_losses()
+        self.doubts += losses.take(self.node.name) + self.proxies.take_losses(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings, self.tracers.directory_locks):

@@ -57,8 +57,13 @@ class CellSocket:
         self._end.resume()
 
     async def finish(self) -> None:
-        """Wait until the home agent has everything that the exited guest has sent."""
+        """Wait until the home agent has everything that the guest has sent, after its exit or its close."""
         await self._end.finish()
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether data that the guest has sent may still be on its way."""
+        return self._end.is_unconfirmed
 
     def hang_up(self) -> None:
         """Close the connection at both ends."""

@@ -64,7 +64,7 @@ class SocketEnd:
 
     * ``sender``: the credentials that the service sees (SO_PASSCRED), if not ours.
     * ``on_closed()``: the connection has ended and is closed at this end.
-    * ``on_lost(error)``: the link was lost although the guest did not exit.
+    * ``on_lost(error)``: the link was lost before the connection had ended, or before its last data was confirmed.
     * ``on_refused(why)``: either end closed the connection because of what was sent.
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
@@ -95,6 +95,7 @@ class SocketEnd:
         self._credit, self._held, self._reading = 0, True, False
         self._local_eof = self._hung_up = False  # our socket's peer writes no more; it is gone altogether
         self._remote_eof = self._over = False  # the same for the other end's peer
+        self._has_sent = False  # data, on the present link
         self._part = bytearray()  # of a message that is not complete yet
         self._out: deque[bytes] = deque()
         self._flushed: list[asyncio.Future[None]] = []
@@ -105,7 +106,7 @@ class SocketEnd:
         """Connect to the other end through ``sock``. Undoes :meth:`hold`."""
         self.detach()
         self._part.clear()
-        self._credit = 0
+        self._credit, self._has_sent = 0, False
         self._link = Link(sock, self._frame, self._lost)
         self._link.barrier = self._barrier
         self._link.start()
@@ -147,7 +148,7 @@ class SocketEnd:
     def _lost(self, e: Exception) -> None:
         self._held = True
         self._watch()
-        if not self._over and not self.closed:
+        if not self._over and (self._has_sent or not self.closed):
             self._on_lost(e)
 
     def _send(self, kind: Kind, payload: bytes = b"") -> None:
@@ -169,6 +170,7 @@ class SocketEnd:
                 self._credit += frame.number
                 self._watch()
             case Kind.BROKEN if self.closed:  # each side says it once: nothing more will come
+                self._over = True
                 self.detach()
             case Kind.EOF | Kind.BROKEN:
                 self._remote_eof, self._over = True, self._over or frame.kind is Kind.BROKEN
@@ -216,6 +218,7 @@ class SocketEnd:
             self._send(Kind.EOF)
             return False
         self.passed += len(data)
+        self._has_sent = True
         self._credit -= len(data)  # below zero after take_all(): the next credit pays for it
         self._watch()
         for at in range(0, len(data) - MAX_PAYLOAD, MAX_PAYLOAD):
@@ -335,10 +338,19 @@ class SocketEnd:
         self._flush()
 
     async def finish(self) -> None:
-        """Wait until the home agent has everything that the exited guest has sent."""
+        """Wait until the home agent has everything that the guest has sent, after its exit or its close."""
         self._take_all()
         if self._link is not None and self._link.open:
-            await self._link.request(Kind.FIN)
+            try:
+                await self._link.request(Kind.FIN)
+            except ConnectionError:
+                if not self._over:  # else the other end's BROKEN has come first
+                    raise
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether data that was sent may still be on its way."""
+        return self._has_sent and not self._over and self._link is not None and self._link.open
 
     async def finished(self) -> None:
         """Wait until the service has everything that the exited guest has sent."""

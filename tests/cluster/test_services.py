@@ -182,6 +182,19 @@ def test_a_connection_goes_where_the_guest_goes(lab: Any, service: Servant, gues
         assert guest.ask("(select.select([c], [], [], 120), c.recv(100))[1]") == b""
 
 
+@pytest.mark.parametrize("to", [pytest.param("home", marks=pytest.mark.thorough), "n3"])
+def test_an_answer_ends_after_a_move_if_its_service_has_closed_before(lab: Any, service: Servant, to: str) -> None:
+    """The answer is larger than the guest's socket, so the keeper still has its end when home has forgotten the connection."""
+    with servant(lab, cwd="/tmp/services") as guest:
+        service.do("global s; s = offers('answers')")
+        guest.move("n2")
+        guest.do("import socket; " + CONNECT.format(kind="STREAM", name="answers"))
+        service.do("c, _ = s.accept(); c.sendall(bytes(400_000)); c.close()")
+        guest.move(to)
+        assert guest.ask("len(b''.join(iter(lambda: c.recv(1 << 16), b'')))") == 400_000
+        assert guest.end() == 0 and not guest.last_words()
+
+
 @pytest.mark.thorough
 def test_abstract_names_of_home_are_there(lab: Any, service: Servant, guest: Servant) -> None:
     service.do(r"s = offers('\0early\0'); lock = socket.socket(socket.AF_UNIX); lock.bind('\0lock')")

@@ -198,6 +198,10 @@ class Externals:
 
     def attach(self, epoch: int, listener: KeeperListener, proxied: Collection[int]) -> None:
         """Connect the externals that are ``proxied`` to the cell of ``epoch``, and detach those whose real descriptor the guest has."""
+        for i in set(proxied) - self._ends.keys():  # a connection that has ended here, but not yet for the guest
+            if (sock := listener.take(epoch, i)) is not None:
+                (ended := SocketEnd(socket.socket(socket.AF_UNIX))).close()
+                ended.attach(sock)
         for i, end in list(self._ends.items()):
             sock = listener.take(epoch, i)
             if i in proxied and sock is not None:
@@ -263,11 +267,6 @@ class Externals:
                     end.detach()
                 else:
                     end.break_off()
-        for i in then.keys() - self._ends.keys():
-            nobody, other = socket.socketpair()
-            other.close()
-            self._ends[i] = over = SocketEnd(nobody)
-            over.close()
 
     def _marked(self) -> list[HomePipe | HomeTerminal]:
         return [end for end in self._ends.values() if not isinstance(end, SocketEnd)]

@@ -9,6 +9,7 @@ when the guest closes its own.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import logging
 import os
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 _MAX_CAPACITY = 1 << 20
 """The largest pipe that is created for a guest: the default of fs.pipe-max-size, which does not bind root."""
 _STDERR = 2
+_NOUNS = {"pipe": "pipe (descriptor {})", "tty": "terminal", "socket": "unix socket"}
 
 
 def _descriptor(e: External) -> int:
@@ -72,8 +74,10 @@ class Proxies:
         self._missing: set[int] = set()
         self._released: list[int] = []
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
+        self._closing: list[CellSocket] = []  # the guest has closed them, and home may still lack their data
         self._is_drained = False  # then the guest may have left, and home closes the channels
-        self._lost: list[tuple[Exception, str]] = []
+        self._closed_by_home: list[tuple[External, Exception]] = []  # since then
+        self._lost: list[tuple[External, Exception]] = []
 
     async def connect(self, dial: Callable[[External], Awaitable[socket.socket]]) -> None:
         """Open the channel of each external with ``dial``, four at a time."""
@@ -151,9 +155,9 @@ class Proxies:
             if e.id not in self.proxied:
                 continue
             sock = self._socks.pop(e.id)
-            lost = partial(self._on_lost, what="terminal" if e.kind == "tty" else f"pipe (descriptor {_descriptor(e)})")
+            lost = partial(self._on_lost, e)
             if e.mirrored:
-                self._live[e.id] = CellMirror(self._ours.pop(e.id), sock, guest.ends, self._on_lost)
+                self._live[e.id] = CellMirror(self._ours.pop(e.id), sock, guest.ends, lost)
             elif e.kind == "pipe":
                 end = self._ours.pop(e.id)
                 prefix = self.prefixes.pop(e.id, b"")
@@ -163,7 +167,7 @@ class Proxies:
                 )  # fmt: skip
             elif e.kind == "socket":
                 prefix = self.prefixes.pop(e.id, b"")
-                self._live[e.id] = self._socket(e.id, socket.socket(fileno=self._ours.pop(e.id)), sock, prefix, guest)
+                self._live[e.id] = self._socket(e, socket.socket(fileno=self._ours.pop(e.id)), sock, prefix, guest)
             else:
                 prefix = self.prefixes.pop(e.id, b"")
                 master = tty_masters[e.id]
@@ -172,18 +176,24 @@ class Proxies:
         for p in list(self._live.values()):
             p.start()
 
-    def _on_lost(self, e: Exception, what: str = "") -> None:
-        self._lost.append((e, what))
-        if not self._is_drained:
-            log.warning("a channel to the home agent is gone: %s", e)
-
-    def take_losses(self) -> list[str]:
-        """Return and forget a message for each pipe and terminal that has lost its channel while the guest was running here."""
+    def _on_lost(self, e: External, error: Exception) -> None:
         if self._is_drained:
-            return []
+            self._closed_by_home.append((e, error))
+            return
+        log.warning("a channel to the home agent is gone: %s", error)
+        if not e.mirrored:  # whose channel carries no data
+            self._lost.append((e, error))
+
+    def take_losses(self, node: str) -> list[str]:
+        """Return and forget a message for each external that has lost its channel while the guest was running on this ``node``.
+
+        Connections to services are closed only now, so that a guest which is killed with its agent never sees their end.
+        """
         lost, self._lost = self._lost, []
-        text = "its {} lost the connection to home ({}), so its input or output is incomplete; " + losses.RUN_AGAIN
-        return [text.format(what, e) for e, what in lost if what]
+        for e, _ in lost if not self._is_drained else ():
+            self.hang_up(e.id)
+        text = "on {}, its {} lost the connection to home ({}), so its input or output is incomplete; " + losses.RUN_AGAIN
+        return [text.format(node, _NOUNS[e.kind].format(_descriptor(e)), error) for e, error in lost]
 
     def _outputs(self) -> list[tuple[External, CellOutput]]:
         return [(e, p) for e in self.externals if isinstance(p := self._live.get(e.id), CellOutput)]
@@ -212,13 +222,20 @@ class Proxies:
         if self.order is not None:
             await self.order.idle()
 
-    def _socket(self, number: int, end: socket.socket, connection: socket.socket, prefix: bytes, guest: Guest) -> CellSocket:
+    def _socket(self, e: External, end: socket.socket, connection: socket.socket, prefix: bytes, guest: Guest) -> CellSocket:
         def closed() -> None:  # it is no external any more
-            self._live.pop(number, None)
-            self._keys.pop(number, None)
-            self.externals[:] = [e for e in self.externals if e.id != number]
+            self._live.pop(e.id, None)
+            self._keys.pop(e.id, None)
+            self.externals[:] = [other for other in self.externals if other.id != e.id]
+            self._closing = [p for p in (*self._closing, proxy) if p.is_unconfirmed]
 
-        return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, self._on_lost, self.barrier)
+        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, partial(self._on_lost, e), self.barrier)
+        return proxy
+
+    async def _finish_closing(self) -> None:
+        """Wait until home has what the guest has sent on connections that it has closed. Raises ``ConnectionError``."""
+        while self._closing:
+            await self._closing.pop().finish()
 
     def adopt(self, e: External, end: socket.socket, connection: socket.socket, guest: Guest) -> None:
         """Start proxying a connection that the guest has made on this node. ``end`` is the peer of the guest's socket ``e``.
@@ -229,7 +246,7 @@ class Proxies:
             self.externals.append(e)
         self.proxied.add(e.id)
         self._keys[e.id] = e.key
-        live = self._live[e.id] = self._socket(e.id, end, connection, b"", guest)
+        live = self._live[e.id] = self._socket(e, end, connection, b"", guest)
         live.start()
 
     def hang_up(self, number: int) -> None:
@@ -252,15 +269,15 @@ class Proxies:
             await p.drain()
             if left := p.rest():
                 rest[i] = left
+        await self._finish_closing()
         await self._pass_barriers()
         return rest
 
     def resume(self) -> None:
         """Put unread input back and resume relaying after an aborted move."""
-        if self._is_drained:
-            self._is_drained, lost, self._lost = False, self._lost, []
-            for e, what in lost:
-                self._on_lost(e, what)
+        self._is_drained = False
+        while self._closed_by_home:
+            self._on_lost(*self._closed_by_home.pop(0))
         for p in list(self._live.values()):
             p.resume()
 
@@ -337,11 +354,14 @@ class Proxies:
                 if isinstance(p, CellOutput):
                     raise
                 log.warning("a channel to the home agent ended before the guest: %s", e)
+        while self._closing:
+            with contextlib.suppress(ConnectionError):  # see take_losses()
+                await self._finish_closing()
         await self._pass_barriers()
 
     def close(self) -> None:
         """Close everything; idempotent."""
-        for p in list(self._live.values()):
+        for p in [*self._live.values(), *self._closing]:
             p.close()
         if self.order is not None:
             self.order.close()
