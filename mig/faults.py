@@ -30,6 +30,7 @@ class Fault(StrEnum):
     MID_INJECTION = "mid_injection"  # the injector, with a thread's registers modified
     BEFORE_FREEZE = "before_freeze"  # source
     AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
+    BETWEEN_FREEZES = "between_freezes"  # source, thawed to find a better moment
     BEFORE_SURVEY = "before_survey"  # source of a split, asked to inspect the child
     AT_CUT = "at_cut"  # source of a split, the whole guest frozen
     AFTER_FREEZE = "after_freeze"  # source, frozen, with its packets queued at home

@@ -46,7 +46,7 @@ from mig.messages import home
 from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
-from mig.migration import home_locks, mapped_locks, replaced_files, robust_locks
+from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
@@ -383,11 +383,23 @@ class HostSource(SourceBase):
             told = [(c.protocol, c.local, c.remote) for c in last]
             await self.keeper.ask_agent(home.LetFinish(connections=told, unsent=sum(last.values())), home.NetworkHeld)
 
-    # -- steps -----------------------------------------------------------------------------------------------------------------
+    # -- the moment of the freeze ----------------------------------------------------------------------------------------------
+
+    def may_wait(self) -> bool:
+        """Return False for a return home, which is also the last resort of an eviction, and if this node is going down."""
+        return self.at_home or (self.dest.node.id != self.keeper.home.id and self.wanted[0] != LEAVING)
 
     def may_resume(self) -> bool:
         """Return False if the guest has to stay frozen until it is at home."""
         return not (self.keeper.tracers.opens or self.keeper.tracers.opens.is_stalled)
+
+    def may_compare(self, call: restart_syscalls.Call) -> bool:
+        """Return False for the open that brings the guest home: of a named pipe, a directory to lock, or a file that is mapped there."""
+        return self.may_resume() or call.nr not in comparisons.OPENS
+
+    async def warn(self, text: str) -> None:
+        """Give the guest's user a warning."""
+        await self.keeper.tell_agent(home.Notice(kind="error", text=text, prints=True))
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`SourceBase._not_now`."""
@@ -403,6 +415,8 @@ class HostSource(SourceBase):
 
     def _older_home(self) -> str:
         return f"its home {self.keeper.home.name} runs an older version, which would not wait for that data"
+
+    # -- steps -----------------------------------------------------------------------------------------------------------------
 
     async def storage_obstacles(self, now: ProcessFacts) -> list[str]:
         """Return the reasons why the guest's network sockets or semaphores prevent storing it on disk."""
@@ -516,7 +530,7 @@ class HostSource(SourceBase):
         else:
             warnings = await asyncio.to_thread(mapped_locks.check_on_host, self.targets, self.prepared.device)
         for warning in warnings:
-            await self.keeper.tell_agent(home.Notice(kind="error", text=warning, prints=True))
+            await self.warn(warning)
 
     async def _locks(self) -> None:
         """Hand the guest's file locks over to the restored copy.

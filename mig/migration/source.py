@@ -18,7 +18,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from mig import native, progress, timeouts
+from mig import losses, native, progress, timeouts
 from mig.cpu import compatibility, frames, programs
 from mig.cpu.features import Abilities
 from mig.criu import (
@@ -54,7 +54,8 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
-from mig.migration import comparisons, home_locks, mapped_locks, workdir
+from mig.migration import home_locks, mapped_locks, workdir
+from mig.migration.comparisons import Comparisons
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -108,7 +109,7 @@ class SourceBase:
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
         self.sandbox = SandboxedSource()
         self._semaphore_names: dict[str, int] = {}
-        self._renumbered = False
+        self._renumbered, self._warning = False, ""
         self.minds_device = True
         """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
         self._other_vdso = False
@@ -451,24 +452,48 @@ class SourceBase:
         limit = timeouts.BETWEEN()
         deadline = time.monotonic() + limit
         with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
-            for attempt in itertools.count():
-                may_choose = self._renumbered and attempt < comparisons.ATTEMPTS and not self.group.is_freeze_requested()
+            while True:
+                was_frozen = self._renumbered and self.group.is_freeze_requested()
                 waiting = await short_writes.freeze(self.group)
                 self._wait_for_exiting()
                 self.calls = restart_syscalls.interrupted(waiting)
-                comparing = comparisons.Comparisons(waiting if may_choose and self.may_resume() and time.monotonic() < deadline else ())
-                if not (why := self._not_now(waiting, diag)) and not comparing:
+                why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
+                comparing = Comparisons(filter(self.may_compare, waiting if self._renumbered and not why else ()), self.group)
+                if not why and not comparing:
+                    return
+                if comparing and (is_late or was_frozen or comparing.is_stopped() or not self.may_resume()):
+                    self._risk_comparison(comparing.describe())
                     return
                 self.calls = []
                 self.group.thaw()
-                if why and time.monotonic() > deadline:
+                if is_late:
                     raise MoveFailed(f"for {limit:g} s {why}")
+                await reach(Fault.BETWEEN_FREEZES)
                 await comparing.wait_until_run()
                 await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program
+
+    def _risk_comparison(self, why: str) -> None:
+        """Raise :class:`CannotMove` if the move can wait, and otherwise keep a warning for the arrival."""
+        if self.may_wait():
+            hint = "try again while it runs and does other work"
+            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=[why], hint=hint)
+        self._warning = f"it had to move to {self.dest.node.name} although {why}; {losses.RUN_AGAIN}"
+
+    def may_wait(self) -> bool:
+        """Return whether the process may as well stay where it is."""
+        return True
 
     def may_resume(self) -> bool:
         """Return whether the frozen tree may be thawed only to find a better moment."""
         return True
+
+    def may_compare(self, call: restart_syscalls.Call) -> bool:
+        """Return False for a call that is itself the reason for the move."""
+        return True
+
+    async def warn(self, text: str) -> None:
+        """Give the guest's user a warning."""
+        raise NotImplementedError
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why CRIU cannot dump the frozen tree in its current state, or "" if it can. For example, a vfork parent cannot be
@@ -612,6 +637,8 @@ class SourceBase:
             summary = "dump: %s ms, %d bytes of memory in the images, %d connections beside them"
             log.info(summary, self._dumped.ms, self._dumped.pages_bytes, len(self._plain))
         if outcome is Outcome.ARRIVED:
+            if self._warning:
+                await self.warn(self._warning)
             self.journal.conclude(ARRIVED)
             await self.dest.known(self.mid)
         else:

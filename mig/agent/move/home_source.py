@@ -287,7 +287,11 @@ class HomeSource(SourceBase):
     async def check_mapped_locks(self) -> None:
         """Refuse, or warn of, the locks that only a mapping of the frozen tree may hold."""
         for warning in await asyncio.to_thread(mapped_locks.check_at_home, self.targets):
-            self.home.resources.conflicts.notify(Notice(kind="error", text=warning, prints=True))
+            await self.warn(warning)
+
+    async def warn(self, text: str) -> None:
+        """Give the guest's user a warning."""
+        self.home.resources.conflicts.notify(Notice(kind="error", text=text, prints=True))
 
     def uses(self) -> dict[int, Abilities]:
         """Return the CPU features that each process may use, by PID."""
