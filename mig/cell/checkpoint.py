@@ -16,7 +16,8 @@ from collections.abc import Coroutine
 from typing import Any
 
 from mig.cell import agent_link
-from mig.cell.host_source import Host, HostSource, look
+from mig.cell.host_source import HostSource
+from mig.cell.inspection import Host, look
 from mig.cell.restore import locks
 from mig.criu.io_uring import STORES
 from mig.errors import CannotMove, MigError, MoveFailed

@@ -14,37 +14,25 @@ import os
 import random
 from collections.abc import Awaitable, Iterable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 from mig import logs, timeouts
-from mig.cell.children.reporter import ProcessReporter
-from mig.cell.criu_crash import CriuCrash
-from mig.cell.guest import Guest
+from mig.cell.inspection import MAX_INSPECTIONS, Host, has_overlooked_pipe, look
 from mig.cell.late_stops import LateStops
 from mig.cell.older_home import OlderHome
-from mig.cell.prepared_cell import PreparedCell
-from mig.cell.resources.network import CellNetwork
-from mig.cell.resources.proxies import Proxies
-from mig.cell.resources.services import Services
-from mig.cell.resources.tracers import Tracers
 from mig.cell.restore import locks
-from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.write_back import write_back
 from mig.cpu.features import Abilities
 from mig.criu import images, pipe_data
-from mig.criu.credentials import Withheld
-from mig.criu.process_attrs import Settings
 from mig.criu.semaphores import NOT_SAVED
 from mig.deputy import release_locks, restart_syscalls
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
-from mig.inspect import overlooked, sockets
-from mig.inspect.facts import gather
+from mig.inspect import sockets
 from mig.kernel import as_owner, filelocks, pidfd, procfs
 from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
-from mig.messages.message import Message
 from mig.messages.migration import HomesPart
 from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
 from mig.migration.journal import BEGIN
@@ -52,103 +40,12 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
 from mig.migration.runner import describe
 from mig.migration.source import Changed, SourceBase
-from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
+from mig.model import HeldLock, ProcessFacts
 from mig.network import drops, internal, reuseport, transient_states
 from mig.network import sockets as inet
-from mig.network.receive_buffers import ReceiveBuffers
-from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
-
-M = TypeVar("M", bound=Message)
-
-_MAX_INSPECTIONS = 16
-"""Maximum number of inspections while the obstacles found may be transient, as in a guest that keeps starting programs."""
-
-
-class Host(Protocol):
-    """The interface of the keeper that :class:`HostSource` depends on."""
-
-    mode: str
-    """``home`` if the guest runs on its home node with direct access to its files, otherwise ``remote``."""
-    node: NodeInfo
-    home: NodeInfo
-    facts: ProcessFacts
-    row: GuestState
-    proxies: Proxies
-    semaphores: CellSemaphores
-    positions: SharedOffsets | None
-    services: Services
-    settings: Settings
-    withheld: Withheld
-    criu_crash: CriuCrash
-    tracers: Tracers
-    children: ProcessReporter
-    buffers: ReceiveBuffers
-    older_home: OlderHome | None
-    held: bool
-    """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
-
-    @property
-    def prepared(self) -> PreparedCell: ...
-    @property
-    def guest(self) -> Guest: ...
-    @property
-    def network(self) -> CellNetwork: ...
-    def uses(self) -> dict[int, Abilities]: ...
-    def used(self) -> str: ...
-    def refreeze_if_needed(self) -> None: ...
-    def kill_if_without_files(self) -> None: ...
-    async def send_warnings(self) -> None: ...
-    async def tell_agent(self, m: Message) -> None: ...
-    async def ask_agent(self, question: Message, answer: type[M]) -> M: ...
-
-
-async def look(keeper: Host) -> ProcessFacts:
-    """Inspect the keeper's guest and return its current facts, including all reasons why it cannot be moved."""
-    then, root = keeper.facts, keeper.guest.pid
-    at_home = keeper.mode == "home"
-    # a move has its shared memory open, the agent its named pipes, and the deputy what it had
-    ours = [os.getpid(), keeper.proxies.agent_pid, *procfs.tree(keeper.row.pid)] if at_home else []
-    for _ in range(_MAX_INSPECTIONS):
-        # In a thread: inspecting a file blocks while the guest waits for one of its pages, possibly until we have answered a query from
-        # home.
-        now = await asyncio.to_thread(
-            gather,
-            root,
-            guest=True,
-            at_home=at_home,
-            known_pipes=keeper.proxies.keys(),
-            ignore=ours,
-            homes_network=at_home or keeper.network.is_homes,
-            other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
-            orphans=keeper.guest.orphans,
-            semaphores=then.semaphores,
-            arrived=keeper.prepared.cell.arrived,
-        )
-        if not now.passing and (now.reasons or not any(_overlooked(keeper, now) for _ in range(3))):
-            break
-        await asyncio.sleep(random.uniform(0.01, 0.05))
-    of_home = {e.id: e for e in then.externals}
-    for e in now.externals:
-        if (home := of_home.get(e.id)) is not None:
-            e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
-            e.mirrored, e.two_way, e.paged = home.mirrored, home.two_way, home.paged
-    pid, ppid = (then.pid, then.ppid if keeper.guest.has_parent else 1) if keeper.guest.has_root else (now.pid, 1)
-    return dataclasses.replace(
-        now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
-        device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
-        semaphores=then.semaphores, may_signal=then.may_signal, **keeper.withheld.whole(now),
-    )  # fmt: skip
-
-
-def _overlooked(keeper: Host, facts: ProcessFacts, targets: procfs.Targets | None = None) -> bool:
-    """Return whether the guest has a pipe of home's that ``facts`` lack (:mod:`mig.inspect.overlooked`). It may also have closed those."""
-    found, ids = {e.id for e in facts.externals}, keeper.proxies.keys()
-    if not (missing := {key for key, number in ids.items() if key.startswith("pipe:") and number not in found}):
-        return False
-    return bool(missing & overlooked.half_pipes(targets or procfs.targets(keeper.guest.pids()), {e.key for e in facts.externals}))
 
 
 def _stat_all(paths: list[str]) -> None:
@@ -231,7 +128,7 @@ class HostSource(SourceBase):
                 self.keeper.tracers.opens.check()
                 if self.keeper.tracers.opens and not (self.leaves and self._goes_home()):
                     raise MoveFailed("it is opening a named pipe or a directory, for which it must come home first", hint="try again")
-                if _overlooked(self.keeper, self.facts, self.targets):
+                if has_overlooked_pipe(self.keeper, self.facts, self.targets):
                     raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
                 self.started = self.prepared.withdraw_start_times(self.targets)
                 if (why := self.unfit()) and not self.store:
@@ -402,7 +299,7 @@ class HostSource(SourceBase):
         await self.keeper.tell_agent(home.Notice(kind="error", text=text, prints=True))
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
-        """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`SourceBase._not_now`."""
+        """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`Freezer._not_now`."""
         known = {e.id for e in self.facts.externals}
         new = self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
         why = super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
@@ -425,7 +322,7 @@ class HostSource(SourceBase):
         if now.connected and (self.at_home or not HomesPart.from_map(self.request).keeps_sockets):
             return ["it has network sockets, which " + ("are home's own" if self.at_home else "the older version at its home cannot keep")]
         found = self._external_sockets() if now.connected else set()
-        for _ in range(_MAX_INSPECTIONS):  # it runs, so one end of a connection may be seen before the other
+        for _ in range(MAX_INSPECTIONS):  # it runs, so one end of a connection may be seen before the other
             if found:
                 await asyncio.sleep(random.uniform(0.01, 0.03))
                 found &= self._external_sockets()

@@ -21,7 +21,8 @@ from functools import partial
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.cell import agent_link, checkpoint, lease, wall_clock
 from mig.cell.children.floods import FloodFilter
-from mig.cell.host_source import HostSource, look
+from mig.cell.host_source import HostSource
+from mig.cell.inspection import look
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.running import RunningKeeper
 from mig.cell.split.splitter import Splitter

@@ -7,7 +7,7 @@ import contextlib
 import mmap
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol, TypeVar
 
 from mig import timeouts, wire
@@ -33,7 +33,7 @@ from mig.messages.migration import (
     Refused,
     Running,
 )
-from mig.model import NodeInfo
+from mig.model import NodeInfo, ProcessFacts
 from mig.tasks import wait_for
 from mig.trust import links
 
@@ -223,6 +223,22 @@ class Destination:
         assert self.sock is not None
         await wire.asend(self.sock, **Fill().to_map())
         await self._expect(Filled)
+
+    def check_version(self, facts: ProcessFacts, orphans: Callable[[], list[int]], *, is_sandboxed: bool) -> None:
+        """Raise :class:`CannotMove` if the destination, which has prepared a cell, is too old for this tree."""
+        if self.restores < SERVICES and any(e.kind == "socket" for e in facts.externals):
+            what = "carry connections to services at home"
+        elif self.restores < ORPHANS and orphans():
+            what = "take a process whose parent has exited"
+        elif self.restores < SANDBOXES and is_sandboxed:
+            what = "take a process in a sandbox"
+        elif self.restores < SEMAPHORES and facts.semaphores:
+            what = "share semaphores with processes at home"
+        elif self.restores < NEARBY and (facts.loopback6 or any(e.x11 for e in facts.externals)):
+            what = "carry connections by ::1 or to an X server"
+        else:
+            return
+        raise CannotMove(f"{self.node.name} runs an older version, which cannot {what}", hint="update it, or take another node")
 
     def verify(self) -> None:
         """Raise :class:`PeerError` if the destination has already closed the connection."""

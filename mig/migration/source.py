@@ -11,15 +11,14 @@ import dataclasses
 import itertools
 import logging
 import os
-import random
 import shutil
 import time
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from mig import losses, native, progress, timeouts
-from mig.cpu import compatibility, frames, programs
+from mig import native, progress
+from mig.cpu import compatibility, programs
 from mig.cpu.features import Abilities
 from mig.criu import (
     build_ids,
@@ -40,14 +39,12 @@ from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
 from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
 from mig.deputy import restart_syscalls, short_writes
-from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.faults import Fault, reach
 from mig.homefs.client import prefetch
 from mig.homefs.client.prefetch import Pieces
-from mig.inspect import backlog, device_users, faulted, shm, sockets
-from mig.kernel import as_owner, eventfd, priority, procfs, uring
-from mig.kernel.cgroup import POLL, Cgroup
+from mig.inspect import backlog, faulted, shm, sockets
+from mig.kernel import as_owner, priority, procfs, uring
+from mig.kernel.cgroup import Cgroup
 from mig.memory import injection_notes
 from mig.memory.modes import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
@@ -55,15 +52,14 @@ from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
 from mig.migration import home_locks, mapped_locks, workdir
-from mig.migration.comparisons import Comparisons
 from mig.migration.file_identity import FileIdentities
+from mig.migration.freezer import Freezer
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import NEARBY, ORPHANS, SANDBOXES, SEMAPHORES, SERVICES, Destination
-from mig.migration.sandboxed_source import SandboxedSource
+from mig.migration.peer import Destination
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.network import plain, socket_state, transient_states
+from mig.network import plain, socket_state
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
@@ -77,14 +73,15 @@ class Changed(MoveFailed):
     """The process's resources changed in the middle of the move. Retrying the move helps."""
 
 
-class SourceBase:
+class SourceBase(Freezer):
     """The shared part of :class:`mig.migration.runner.Actions`. ``pid`` is the PID of the tree's root on ``node``, which is this node."""
 
     lazy = LazyMemory
     """The carrier class for memory that is not in the images."""
 
     def __init__(self, mid: str, dest: Destination, group: Cgroup, facts: ProcessFacts, pid: int, node: NodeInfo) -> None:
-        self.mid, self.dest, self.group, self.facts, self.pid, self.node = mid, dest, group, facts, pid, node
+        super().__init__(dest, group, facts, pid, node)
+        self.mid = mid
         self.journal = Journal(mid, "source")
         self.carrier: Carrier = FullDump()
         self.wanted: tuple[str, int] = ("auto", 0)  # mode, bits a second before the freeze
@@ -104,26 +101,16 @@ class SourceBase:
         self.dumper: Dumper | None = None
         self.shared = SharedPrecopy()
         self._links = 0
-        self._takes_calls = self._is_raised = False
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
-        self.sandbox = SandboxedSource()
         self._semaphore_names: dict[str, int] = {}
-        self._renumbered, self._warning = False, ""
         self.minds_device = True
         """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
-        self._other_vdso = False
         self._builds: dict[str, list[int]] = {}
         self._mapped: dict[str, bool] = {}
         self._dumped: Dumped | None = None
-        self.targets: procfs.Targets = {}
-        """The link targets of the frozen tree's descriptors."""
         self._files: FileIdentities | None = None
-        self.calls: list[restart_syscalls.Call] = []
-        self.signals = DumpedSignals()
         self.flocks: list[home_locks.Flock] = []
-        self.inet: dict[int, inet.Inet] = {}
-        """The tree's TCP and UDP sockets at the last scan, by inode."""
         self._plain: dict[int, list[plain.Watch]] = {}
         """The epoll watches of the plain connections, which are moved without CRIU, by socket inode."""
         self._shim = False
@@ -131,8 +118,6 @@ class SourceBase:
         """Whether home's side of the guest's network has taken over the sockets in ``inet``."""
         self.rests: list[tuple[inet.Inet, socket_state.Rest]] = []
         """The socket state that CRIU does not save."""
-        self.rings: dict[int, list[procfs.Descriptor]] = {}
-        """The tree's io_uring descriptors, by PID."""
         self.names: list[str] = []
         """The paths of the tree's Unix sockets, which the restore unlinks and binds again."""
         self.unconfirmed: list[str] | None = None
@@ -193,25 +178,9 @@ class SourceBase:
         try:
             answer = await self.dest.prepared()
             await helper
-            if self.dest.restores < SERVICES and any(e.kind == "socket" for e in self.facts.externals):
-                raise CannotMove(
-                    f"{self.dest.node.name} runs an older version, which cannot carry connections to services at home",
-                    hint="update it, or take another node",
-                )
-            if self.dest.restores < ORPHANS and self.orphans():
-                why = f"{self.dest.node.name} runs an older version, which cannot take a process whose parent has exited"
-                raise CannotMove(why, hint="update it, or take another node")
-            if self.dest.restores < SANDBOXES and self.sandbox.is_rebuilt:
-                why = f"{self.dest.node.name} runs an older version, which cannot take a process in a sandbox"
-                raise CannotMove(why, hint="update it, or take another node")
             if self.facts.semaphores and request.get("store"):
                 raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be stored", reasons=[NOT_SAVED])
-            if self.dest.restores < SEMAPHORES and self.facts.semaphores:
-                why = f"{self.dest.node.name} runs an older version, which cannot share semaphores with processes at home"
-                raise CannotMove(why, hint="update it, or take another node")
-            if self.dest.restores < NEARBY and (self.facts.loopback6 or any(e.x11 for e in self.facts.externals)):
-                why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
-                raise CannotMove(why, hint="update it, or take another node")
+            self.dest.check_version(self.facts, self.orphans, is_sandboxed=self.sandbox.is_rebuilt)
             if any(uring.held(p) for p in self.members()):
                 io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
             if self.facts.connected and answer.network:
@@ -229,17 +198,9 @@ class SourceBase:
             await asyncio.gather(helper, return_exceptions=True)  # it ends what it has started
             raise
 
-    def orphans(self) -> list[int]:
-        """Return the processes that move with the tree although their parents have exited. Only a guest has any."""
-        return []
-
     def semaphore_keys(self) -> list[str]:
         """Return the keys of the files that the tree maps on this node for the semaphores that stay at home."""
         return self.facts.semaphores
-
-    def members(self) -> list[int]:
-        """Return all processes that move, zombies included."""
-        return procfs.tree(self.pid, self.orphans())
 
     async def _refuse_shm_users(self) -> None:
         """Raise :class:`CannotMove` if the tree uses a name in /dev/shm, which an older destination cannot provide."""
@@ -248,15 +209,6 @@ class SourceBase:
         if name := await asyncio.to_thread(shm.name_in_use, self.pid, self.facts.uid, since):
             why = f"{self.dest.node.name} runs an older version, where it would not find {name}"
             raise CannotMove(why, hint="update it, or take another node")
-
-    async def _wait_for_device_users(self) -> None:
-        """Wait until the tree no longer depends on the device number of its files. Raises :class:`CannotMove` on timeout."""
-        deadline, reasons = time.monotonic() + timeouts.BETWEEN(), self.facts.compares
-        while self._renumbered and reasons:
-            if time.monotonic() > deadline:
-                raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=reasons)
-            await asyncio.sleep(random.uniform(0.01, 0.05))
-            reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(self.members())))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
         """Create the work directory, start the dump helper, and import everything that is needed during the pause."""
@@ -427,124 +379,6 @@ class SourceBase:
         if self.dumper is not None:
             await self.dumper.close()
             self.dumper = None
-
-    def listening(self) -> list[int]:
-        """Return the ports on which the tree listens."""
-        self.inet = inet.among(procfs.targets(self.group.procs()), self.inet)
-        return inet.listening(self.inet.values())
-
-    async def let_connect(self, ports: list[int]) -> None:
-        """Wait briefly for handshakes in progress on these ports, where new connections are already held back. Their peers may never
-        reply.
-        """
-        await reach(Fault.AT_GATE)
-        deadline = time.monotonic() + timeouts.BETWEEN()
-        while ports and time.monotonic() < deadline and await asyncio.to_thread(inet.half_open, self.pid, ports):
-            await asyncio.sleep(POLL)
-
-    async def freeze(self) -> None:
-        """Freeze the tree, and record the system calls that CRIU will interrupt.
-
-        If the tree is in a transient state that CRIU cannot dump, thaw it and retry. Raises ``MoveFailed`` if that state persists.
-        """
-        self._is_raised = True
-        priority.group_high()
-        limit = timeouts.BETWEEN()
-        deadline = time.monotonic() + limit
-        with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
-            while True:
-                was_frozen = self._renumbered and self.group.is_freeze_requested()
-                waiting = await short_writes.freeze(self.group)
-                self._wait_for_exiting()
-                self.calls = restart_syscalls.interrupted(waiting)
-                why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
-                comparing = Comparisons(filter(self.may_compare, waiting if self._renumbered and not why else ()), self.group)
-                if not why and not comparing:
-                    return
-                if comparing and (is_late or was_frozen or comparing.is_stopped() or not self.may_resume()):
-                    self._risk_comparison(comparing.describe())
-                    return
-                self.calls = []
-                self.group.thaw()
-                if is_late:
-                    raise MoveFailed(f"for {limit:g} s {why}")
-                await reach(Fault.BETWEEN_FREEZES)
-                await comparing.wait_until_run()
-                await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program
-
-    def _risk_comparison(self, why: str) -> None:
-        """Raise :class:`CannotMove` if the move can wait, and otherwise keep a warning for the arrival."""
-        if self.may_wait():
-            hint = "try again while it runs and does other work"
-            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=[why], hint=hint)
-        self._warning = f"it had to move to {self.dest.node.name} although {why}; {losses.RUN_AGAIN}"
-
-    def may_wait(self) -> bool:
-        """Return whether the process may as well stay where it is."""
-        return True
-
-    def may_resume(self) -> bool:
-        """Return whether the frozen tree may be thawed only to find a better moment."""
-        return True
-
-    def may_compare(self, call: restart_syscalls.Call) -> bool:
-        """Return False for a call that is itself the reason for the move."""
-        return True
-
-    async def warn(self, text: str) -> None:
-        """Give the guest's user a warning."""
-        raise NotImplementedError
-
-    def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
-        """Return why CRIU cannot dump the frozen tree in its current state, or "" if it can. For example, a vfork parent cannot be
-        stopped.
-        """
-        if parent := restart_syscalls.in_vfork(waiting):
-            return f"process {parent} has waited in vfork for its child's exec"
-        in_calls = set() if self._takes_calls else {c.tid for c in waiting if c.nr >= 0}
-        pids = self.group.procs()
-        if p := faulted.first(pids, in_calls):
-            return f"process {p} has been on the way to the signal of a fault"
-        if self._other_vdso and (p := vdso.first(pids)):
-            return f"process {p} has been reading the clock, which another kernel does in another way"
-        self.sandbox.check_unchanged(pids)
-        self.targets = procfs.targets(pids)
-        if found := eventfd.first_semaphore(self.targets):  # before Linux 6.5 only a frozen process can be examined
-            who = f"process {procfs.inner(found[0], found[0])}"
-            raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
-        self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
-        if self._renumbered and (compares := device_users.reasons(self.targets)):
-            return compares[0]
-        if p := uring.busy(self.rings):
-            return f"process {p} has been using its io_uring"
-        try:
-            what = backlog.not_now(diag, pids)
-        except (FileNotFoundError, ProcessLookupError):
-            return ""  # its root has just ended, and its namespaces are gone: the dump will tell
-        if not what:
-            self.inet = inet.among(self.targets, self.inet)
-            what = transient_states.not_now(self.inet.values())
-        if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
-            return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
-        return f"it has had {what}" if what else ""
-
-    def _wait_for_exiting(self) -> None:
-        """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them
-        then.
-        """
-        deadline = time.monotonic() + timeouts.EXITING()
-        members = set(self.group.procs())
-        while time.monotonic() < deadline:
-            if all(p in members or procfs.state(p) in (None, "Z", "X") for p in self.members()):
-                return
-            time.sleep(POLL)
-
-    def thaw(self, *, stays_frozen: bool = False) -> None:
-        """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
-        try:
-            self.signals.give_back()
-        finally:
-            restart_syscalls.restart_and_thaw(self.calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)
 
     async def ship(self, rest: dict[int, bytes]) -> None:
         """Send the images to the destination, with the unread input ``rest`` and the state that CRIU does not save."""

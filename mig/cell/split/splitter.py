@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from mig import timeouts
-from mig.cell.host_source import Host
+from mig.cell.inspection import Host
 from mig.cell.resources.services import Connect
 from mig.cell.split.source import PLAN, SplitSource
 from mig.cell.split.survey import Survey

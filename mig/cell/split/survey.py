@@ -9,7 +9,7 @@ import os
 import select
 from collections.abc import AsyncIterator, Collection
 
-from mig.cell.host_source import Host
+from mig.cell.inspection import Host
 from mig.deputy import restart_syscalls, short_writes
 from mig.errors import CannotMove
 from mig.inspect import cut, process, sockets

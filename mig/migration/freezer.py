@@ -1,0 +1,181 @@
+"""The freeze of a move or checkpoint: find a moment at which the tree can be dumped, and resume the tree after a rollback."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+
+from mig import losses, timeouts
+from mig.cpu import compatibility, frames
+from mig.criu import (
+    vdso,
+)
+from mig.deputy import restart_syscalls, short_writes
+from mig.deputy.pending_signals import DumpedSignals
+from mig.errors import CannotMove, MoveFailed
+from mig.faults import Fault, reach
+from mig.inspect import backlog, device_users, faulted, sockets
+from mig.kernel import eventfd, priority, procfs, uring
+from mig.kernel.cgroup import POLL, Cgroup
+from mig.migration.comparisons import Comparisons
+from mig.migration.peer import Destination
+from mig.migration.sandboxed_source import SandboxedSource
+from mig.model import NodeInfo, ProcessFacts
+from mig.network import sockets as inet
+from mig.network import transient_states
+
+
+class Freezer:
+    """The part of a move's source that freezes and thaws ``group``. ``pid`` is the PID of the tree's root on ``node``, this node."""
+
+    def __init__(self, dest: Destination, group: Cgroup, facts: ProcessFacts, pid: int, node: NodeInfo) -> None:
+        self.dest, self.group, self.facts, self.pid, self.node = dest, group, facts, pid, node
+        self.sandbox = SandboxedSource()
+        self._renumbered, self._warning = False, ""
+        self._other_vdso = False
+        self.targets: procfs.Targets = {}
+        """The link targets of the frozen tree's descriptors."""
+        self.calls: list[restart_syscalls.Call] = []
+        self.signals = DumpedSignals()
+        self.inet: dict[int, inet.Inet] = {}
+        """The tree's TCP and UDP sockets at the last scan, by inode."""
+        self.rings: dict[int, list[procfs.Descriptor]] = {}
+        """The tree's io_uring descriptors, by PID."""
+        self._takes_calls = self._is_raised = False
+
+    def orphans(self) -> list[int]:
+        """Return the processes that move with the tree although their parents have exited. Only a guest has any."""
+        return []
+
+    def members(self) -> list[int]:
+        """Return all processes that move, zombies included."""
+        return procfs.tree(self.pid, self.orphans())
+
+    async def _wait_for_device_users(self) -> None:
+        """Wait until the tree no longer depends on the device number of its files. Raises :class:`CannotMove` on timeout."""
+        deadline, reasons = time.monotonic() + timeouts.BETWEEN(), self.facts.compares
+        while self._renumbered and reasons:
+            if time.monotonic() > deadline:
+                raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=reasons)
+            await asyncio.sleep(random.uniform(0.01, 0.05))
+            reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(self.members())))
+
+    def listening(self) -> list[int]:
+        """Return the ports on which the tree listens."""
+        self.inet = inet.among(procfs.targets(self.group.procs()), self.inet)
+        return inet.listening(self.inet.values())
+
+    async def let_connect(self, ports: list[int]) -> None:
+        """Wait briefly for handshakes in progress on these ports, where new connections are already held back. Their peers may never
+        reply.
+        """
+        await reach(Fault.AT_GATE)
+        deadline = time.monotonic() + timeouts.BETWEEN()
+        while ports and time.monotonic() < deadline and await asyncio.to_thread(inet.half_open, self.pid, ports):
+            await asyncio.sleep(POLL)
+
+    async def freeze(self) -> None:
+        """Freeze the tree, and record the system calls that CRIU will interrupt.
+
+        If the tree is in a transient state that CRIU cannot dump, thaw it and retry. Raises ``MoveFailed`` if that state persists.
+        """
+        self._is_raised = True
+        priority.group_high()
+        limit = timeouts.BETWEEN()
+        deadline = time.monotonic() + limit
+        with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
+            while True:
+                was_frozen = self._renumbered and self.group.is_freeze_requested()
+                waiting = await short_writes.freeze(self.group)
+                self._wait_for_exiting()
+                self.calls = restart_syscalls.interrupted(waiting)
+                why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
+                comparing = Comparisons(filter(self.may_compare, waiting if self._renumbered and not why else ()), self.group)
+                if not why and not comparing:
+                    return
+                if comparing and (is_late or was_frozen or comparing.is_stopped() or not self.may_resume()):
+                    self._risk_comparison(comparing.describe())
+                    return
+                self.calls = []
+                self.group.thaw()
+                if is_late:
+                    raise MoveFailed(f"for {limit:g} s {why}")
+                await reach(Fault.BETWEEN_FREEZES)
+                await comparing.wait_until_run()
+                await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program
+
+    def _risk_comparison(self, why: str) -> None:
+        """Raise :class:`CannotMove` if the move can wait, and otherwise keep a warning for the arrival."""
+        if self.may_wait():
+            hint = "try again while it runs and does other work"
+            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=[why], hint=hint)
+        self._warning = f"it had to move to {self.dest.node.name} although {why}; {losses.RUN_AGAIN}"
+
+    def may_wait(self) -> bool:
+        """Return whether the process may as well stay where it is."""
+        return True
+
+    def may_resume(self) -> bool:
+        """Return whether the frozen tree may be thawed only to find a better moment."""
+        return True
+
+    def may_compare(self, call: restart_syscalls.Call) -> bool:
+        """Return False for a call that is itself the reason for the move."""
+        return True
+
+    async def warn(self, text: str) -> None:
+        """Give the guest's user a warning."""
+        raise NotImplementedError
+
+    def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
+        """Return why CRIU cannot dump the frozen tree in its current state, or "" if it can. For example, a vfork parent cannot be
+        stopped.
+        """
+        if parent := restart_syscalls.in_vfork(waiting):
+            return f"process {parent} has waited in vfork for its child's exec"
+        in_calls = set() if self._takes_calls else {c.tid for c in waiting if c.nr >= 0}
+        pids = self.group.procs()
+        if p := faulted.first(pids, in_calls):
+            return f"process {p} has been on the way to the signal of a fault"
+        if self._other_vdso and (p := vdso.first(pids)):
+            return f"process {p} has been reading the clock, which another kernel does in another way"
+        self.sandbox.check_unchanged(pids)
+        self.targets = procfs.targets(pids)
+        if found := eventfd.first_semaphore(self.targets):  # before Linux 6.5 only a frozen process can be examined
+            who = f"process {procfs.inner(found[0], found[0])}"
+            raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
+        self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
+        if self._renumbered and (compares := device_users.reasons(self.targets)):
+            return compares[0]
+        if p := uring.busy(self.rings):
+            return f"process {p} has been using its io_uring"
+        try:
+            what = backlog.not_now(diag, pids)
+        except (FileNotFoundError, ProcessLookupError):
+            return ""  # its root has just ended, and its namespaces are gone: the dump will tell
+        if not what:
+            self.inet = inet.among(self.targets, self.inet)
+            what = transient_states.not_now(self.inet.values())
+        if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
+            return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
+        return f"it has had {what}" if what else ""
+
+    def _wait_for_exiting(self) -> None:
+        """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them
+        then.
+        """
+        deadline = time.monotonic() + timeouts.EXITING()
+        members = set(self.group.procs())
+        while time.monotonic() < deadline:
+            if all(p in members or procfs.state(p) in (None, "Z", "X") for p in self.members()):
+                return
+            time.sleep(POLL)
+
+    def thaw(self, *, stays_frozen: bool = False) -> None:
+        """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
+        try:
+            self.signals.give_back()
+        finally:
+            restart_syscalls.restart_and_thaw(self.calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)
