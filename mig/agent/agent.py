@@ -46,7 +46,7 @@ from mig.control_socket import Reply
 from mig.deputy import link, short_writes
 from mig.errors import BadInput, CannotMove
 from mig.kernel import pidfd, reserve
-from mig.messages import home, orders, split, watch
+from mig.messages import cell_network, departure, home, orders, split, watch
 from mig.messages.message import read
 from mig.model import NodeInfo
 from mig.network import home_names
@@ -268,12 +268,12 @@ class Agent:
 
     async def _on_keeper_message(self, k: KeeperLink, m: wire.Map) -> None:
         g = self.guest
-        if m.get("op") == home.Hold.op:
+        if m.get("op") == departure.Hold.op:
             g.post(lc.InputHeld(k.epoch))
             self.network.join(k.epoch + 1)
-        elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
+        elif m.get("op") in (home.Accepted.op, home.Stored.op, departure.Unhold.op):
             reserve.release()
-            if m["op"] == home.Unhold.op:
+            if m["op"] == departure.Unhold.op:
                 g.post(lc.InputReleased(k.epoch))
         if self.parts.on_message(k, m) or await self.resources.answer(k, m) or await self.children.answer(k, m):
             return
@@ -292,7 +292,7 @@ class Agent:
                     k.note_clock(sent)
                 if await self.moves.may_resume():  # the copy has opened its files by now
                     await self.supervisor.grant_lease(k)
-            case home.Progress() | home.Doubt() | home.Moved() | home.Accepted() as report:
+            case departure.Progress() | departure.Doubt() | departure.Moved() | home.Accepted() as report:
                 self.moves.on_report(k, report)
             case home.Running() as running:
                 await self._on_running(k, running)
@@ -300,10 +300,10 @@ class Agent:
                 if self.keepers.is_local(k):
                     g.update(uses=uses or g.row.uses)  # no other message covers its last second on the host
                     self.moves.on_arrival(k.epoch, [], stored=stored)
-            case home.Mark(number=number, pids=pids):
+            case departure.Mark(number=number, pids=pids):
                 self.children.on_checkpoint(number, pids or (), self.checkpoints.kept.numbers())
                 g.tasks.spawn(self.checkpoints.mark(k, number))
-            case home.Saved() as saved:
+            case departure.Saved() as saved:
                 self.checkpoints.on_saved(saved)
             case home.Duplicated(what=what) if is_current:
                 why = f"it has made {what} on {g.row.where}, and another program has created the same at home: the two are not shared"
@@ -318,9 +318,9 @@ class Agent:
                     self._notify(notice)
             case home.Notice() as notice:
                 self._notify(notice)
-            case home.Speaks():
+            case cell_network.Speaks():
                 g.tasks.spawn(self.network.connect_on_demand(k))
-            case home.Bound(protocol=protocol, local=local, address=address):
+            case cell_network.Bound(protocol=protocol, local=local, address=address):
                 self.resources.network.answered(Question(protocol, local), address)
             case home.Stats() as stats:
                 g.update(**{name: value for name, value in vars(stats).items() if name != "stands"})

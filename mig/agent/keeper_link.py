@@ -11,14 +11,14 @@ from typing import Any
 from mig import timeouts, wire
 from mig.agent.stop_reports import StopReports
 from mig.control_socket import Reply
-from mig.messages import home, semaphores
+from mig.messages import cell_network, home, semaphores
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
 from mig.tasks import wait_for
 from mig.trust import links
 
-INPUT = (home.Signal, ChildSignal, home.Datagram, semaphores.Exchanged, semaphores.Woken)
+INPUT = (home.Signal, ChildSignal, cell_network.Datagram, semaphores.Exchanged, semaphores.Woken)
 """The messages that reach the guest itself. Only they pass the input barrier, because an invalidation may be waiting for the others."""
 
 
@@ -42,7 +42,7 @@ class KeeperLink:
         self.prints = False
         """See :attr:`mig.messages.home.Running.prints`."""
         self.clock_offset = 0
-        """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
+        """Nanoseconds by which this keeper's given monotonic clock (:class:`mig.messages.cell_setup.Clocks`) is ahead of ours."""
 
     def set_clock_offset(self, offset: int) -> None:
         self.clock_offset = offset

@@ -16,8 +16,9 @@ from mig.criu.opened_paths import opened, sockets
 from mig.faults import Fault, reach
 from mig.kernel import clocks
 from mig.kernel.ready import readable
+from mig.messages.cell_setup import AskClocks, AskRefused, Clocks, Refused
 from mig.messages.children import Processes
-from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused, RootExit, Stopped
+from mig.messages.home import Exit, Hello, Lost, RootExit, Stopped
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
 from mig.messages.semaphores import Exchange

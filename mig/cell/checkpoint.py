@@ -26,7 +26,7 @@ from mig.kernel import pidfd, procfs
 from mig.memory.modes import LEAVING
 from mig.memory.source.carrier import FullDump
 from mig.memory.source.lazy_memory import Checkpointed
-from mig.messages import home
+from mig.messages import departure, home
 from mig.messages.migration import HomesPart, PagesAhead
 from mig.migration.journal import BEGIN, Journal
 from mig.migration.machine import Outcome, Step
@@ -48,7 +48,7 @@ class CheckpointSource(HostSource):
 
     leaves = False
 
-    def __init__(self, keeper: Host, to: NodeInfo, order: home.Save) -> None:
+    def __init__(self, keeper: Host, to: NodeInfo, order: departure.Save) -> None:
         super().__init__(keeper, Destination(to), order.request)
         self.dest.rings = STORES
         self.mid = f"{self.mid}-{order.number}"  # the move that brought it may still have its directory, and its journal, on this node
@@ -147,7 +147,7 @@ class CheckpointSource(HostSource):
         if self._links:
             raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
-        await self.keeper.ask_agent(home.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), home.Marked)
+        await self.keeper.ask_agent(departure.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), departure.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
         for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.tracers.reuseport_programs):
             self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
@@ -162,7 +162,7 @@ class CheckpointSource(HostSource):
         return self.bytes + (await self.carrier.serve()).bytes
 
 
-async def take(keeper: Host, order: home.Save) -> home.Saved:
+async def take(keeper: Host, order: departure.Save) -> departure.Saved:
     """Take the checkpoint that ``order`` requests, and return the result or the error as a message for home."""
     facts, began = keeper.facts, asyncio.get_running_loop().time()
     source = CheckpointSource(keeper, keeper.home, order)
@@ -175,11 +175,11 @@ async def take(keeper: Host, order: home.Save) -> home.Saved:
         sent = await source.send()
         log.info("checkpoint %d: %.1f ms, %s", order.number, pause, {k: round(v * 1e3, 1) for k, v in result.spent.items()})
         log.info("checkpoint %d is at home after %.1f s", order.number, asyncio.get_running_loop().time() - began)
-        return home.Saved(number=order.number, pause_ms=pause, bytes=sent)
+        return departure.Saved(number=order.number, pause_ms=pause, bytes=sent)
     except MigError as e:
-        return home.Saved(number=order.number, error=e.to_wire())
+        return departure.Saved(number=order.number, error=e.to_wire())
     except (OSError, EOFError, TimeoutError) as e:
         error = MoveFailed(f"the checkpoint of {facts.comm} ({facts.pid}) did not reach {keeper.home.name}: {e or type(e).__name__}")
-        return home.Saved(number=order.number, error=error.to_wire())
+        return departure.Saved(number=order.number, error=error.to_wire())
     finally:
         await source.close()

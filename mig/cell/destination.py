@@ -41,7 +41,7 @@ from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import ioctls
 from mig.kernel import as_owner, priority, procfs, robust
-from mig.messages import home
+from mig.messages import cell_setup, departure, home
 from mig.messages.message import read
 from mig.messages.migration import Ahead, Connections, Fill, Filled, Go, Images, LookedUp, LookUp, Prepared, Ready
 from mig.messages.start import Start
@@ -119,7 +119,7 @@ class DestinationKeeper(PreparingKeeper):
         await reach(Fault.BEFORE_RUNNING)
         if self.buffers:
             counts = self.request.counts_packets
-            self.buffers.before_release((await self.agent.talk(home.AskPackets(), home.Packets)).waiting if counts else None)
+            self.buffers.before_release((await self.agent.talk(departure.AskPackets(), departure.Packets)).waiting if counts else None)
         if self.request.leased:
             await self._lease.begin(self.agent)
         cell.check()
@@ -265,7 +265,7 @@ class DestinationKeeper(PreparingKeeper):
         img = str(self.work / "img")
         if self.mode != "home" or not images.locks(img):
             return HomeLocks()
-        return HomeLocks(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks, as_owner.of(self.facts))
+        return HomeLocks(img, (await self.agent.talk(departure.AskLocks(), departure.Locks)).locks, as_owner.of(self.facts))
 
     async def _fill(self) -> wire.Map:
         """Fetch all memory while the copy waits at the barrier. Return the source's next message, which may cut the fetch short."""
@@ -303,7 +303,7 @@ class DestinationKeeper(PreparingKeeper):
         """
         if self.mode != "home":
             return []
-        answer = await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)
+        answer = await self.agent.talk(cell_setup.AskBusy(unread=pipe_data.unread(self.work / "img")), cell_setup.Busy)
         self.shared.take_originals(str(self.work / "img"), answer.originals)
         self._databases = answer.databases
         return answer.busy

@@ -31,7 +31,7 @@ from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.kernel import as_owner, filelocks, pidfd, procfs
 from mig.memory.modes import LEAVING
-from mig.messages import home
+from mig.messages import departure, home
 from mig.messages.file_server import Original
 from mig.messages.migration import HomesPart
 from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
@@ -86,7 +86,7 @@ class HostSource(SourceBase):
         self._knows = False
         self._stops: LateStops | None = None
         self._counts_packets = bool(asked.counts_packets)
-        self._overdue: asyncio.Future[home.Replaced] | None = None  # the answer to AskReplaced, if the move went on without it
+        self._overdue: asyncio.Future[departure.Replaced] | None = None  # the answer to AskReplaced, if the move went on without it
 
     def orphans(self) -> list[int]:
         """Return the guest's processes that the cell's init has adopted."""
@@ -116,8 +116,8 @@ class HostSource(SourceBase):
             case Step.HOLD:
                 await self.keeper.semaphores.pause()
                 ports = self.listening()
-                hold = home.Hold(ports=ports, quiet=not self.inet)
-                held = await self.keeper.ask_agent(hold, home.Held)
+                hold = departure.Hold(ports=ports, quiet=not self.inet)
+                held = await self.keeper.ask_agent(hold, departure.Held)
                 self._refuse_split_databases(held.databases)
                 await self._look_up(held.misnamed)
                 await self.let_connect(ports)
@@ -149,7 +149,7 @@ class HostSource(SourceBase):
             case Step.DRAIN:
                 # After the dump, which would refill the caches, and before the restore, which starts with the last image.
                 await self.keeper.semaphores.drain()
-                expire = self.keeper.ask_agent(self._expire(), home.Expired)
+                expire = self.keeper.ask_agent(self._expire(), departure.Expired)
                 expired, self.rest = await all_of(expire, self.proxies.drain())
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
                 if expired.error:
@@ -162,7 +162,7 @@ class HostSource(SourceBase):
                 await self._locks()
             case Step.SHIP:
                 if self.names and self.keeps:
-                    self.kept = (await self.keeper.ask_agent(home.KeepNames(names=self.names), home.NamesKept)).count
+                    self.kept = (await self.keeper.ask_agent(departure.KeepNames(names=self.names), departure.NamesKept)).count
                 await self.ship(self.carried())
             case Step.RESTORE:
                 self._stops = LateStops(self.img, self.guest.numbers())  # while the destination works
@@ -193,14 +193,14 @@ class HostSource(SourceBase):
 
     async def _replaced(self) -> set[str]:
         """Return the paths that the restored copy resolved to other files than the guest had open. Empty if home does not reply in time."""
-        self._overdue = answer = asyncio.ensure_future(self.keeper.ask_agent(home.AskReplaced(), home.Replaced))
+        self._overdue = answer = asyncio.ensure_future(self.keeper.ask_agent(departure.AskReplaced(), departure.Replaced))
         if not (await asyncio.wait([answer], timeout=timeouts.NAMES()))[0]:
             self.unconfirmed = sorted(self.misnamed)
             return set()
         self._overdue = None
         return set(answer.result().names)
 
-    async def _check_overdue(self, answer: Awaitable[home.Replaced]) -> None:
+    async def _check_overdue(self, answer: Awaitable[departure.Replaced]) -> None:
         """After the commit, report what :meth:`_replaced` could not wait for."""
         try:
             if names := set((await answer).names) - self.misnamed:
@@ -217,7 +217,7 @@ class HostSource(SourceBase):
             case Step.SHIP:
                 await self.dest.abort()  # first, because the copy holds exclusive resources: socket names and locks
                 if self.kept:
-                    await self.keeper.ask_agent(home.NamesBack(), home.NamesAreBack)
+                    await self.keeper.ask_agent(departure.NamesBack(), departure.NamesAreBack)
             case Step.HOLD:
                 self.keeper.semaphores.resume()
                 await self._unhold()
@@ -234,9 +234,9 @@ class HostSource(SourceBase):
                 self.proxies.resume()
             case Step.LOCKS:
                 if self.keeper.mode == "remote":
-                    await self.keeper.ask_agent(home.Relock(), home.Relocked)
+                    await self.keeper.ask_agent(departure.Relock(), departure.Relocked)
                 else:
-                    await self.keeper.ask_agent(home.Inherit(pids=[]), home.Inherited)
+                    await self.keeper.ask_agent(departure.Inherit(pids=[]), departure.Inherited)
                 home_locks.take_again(self.flocks)
             case _:
                 pass
@@ -244,16 +244,16 @@ class HostSource(SourceBase):
     async def _hold_network(self) -> None:
         """Have home queue the guest's incoming packets, so that its sockets do not change after CRIU has dumped them."""
         if self.at_home:
-            await self.keeper.ask_agent(home.HoldNetwork(pids=self.group.procs()), home.NetworkHeld)
+            await self.keeper.ask_agent(departure.HoldNetwork(pids=self.group.procs()), departure.NetworkHeld)
             return
         own = [(c.protocol, c.local, c.remote) for s in self.inet.values() if (c := s.connection) is not None]
-        await self.keeper.ask_agent(home.HoldNetwork(connections=own), home.NetworkHeld)
+        await self.keeper.ask_agent(departure.HoldNetwork(connections=own), departure.NetworkHeld)
         self.keeper.network.deafen(True, udp=False)
 
     async def _flush_tunnel(self) -> None:
         """Let the datagrams that are on their way arrive, and then block those too."""
         network, has_udp = self.keeper.network, any(s.protocol == "udp" for s in self.inet.values())
-        ask = partial(self.keeper.ask_agent, home.AskPackets(), home.Packets)
+        ask = partial(self.keeper.ask_agent, departure.AskPackets(), departure.Packets)
         if self._counts_packets and not await network.flush(ask, receives=has_udp, leaves=self.leaves):
             await self.keeper.tell_agent(home.Notice(kind="network", text=drops.IN_TUNNEL, prints=True))
         if has_udp:
@@ -266,10 +266,10 @@ class HostSource(SourceBase):
         waiting = None
         try:
             if self.keeper.buffers and self._counts_packets:
-                waiting = (await self.keeper.ask_agent(home.AskPackets(), home.Packets)).waiting
+                waiting = (await self.keeper.ask_agent(departure.AskPackets(), departure.Packets)).waiting
         finally:
             self.keeper.buffers.before_release(waiting)
-            await self.keeper.tell_agent(home.Unhold())
+            await self.keeper.tell_agent(departure.Unhold())
 
     async def _let_finish(self) -> None:
         """Tell home which closed connections are still sending, so that they can finish from this node after the guest has left."""
@@ -278,7 +278,7 @@ class HostSource(SourceBase):
             if not self._counts_packets and any(last.values()):
                 self.keeper.network.warn(f"data of connections that it has closed is lost if it exits soon: {self._older_home()}")
             told = [(c.protocol, c.local, c.remote) for c in last]
-            await self.keeper.ask_agent(home.LetFinish(connections=told, unsent=sum(last.values())), home.NetworkHeld)
+            await self.keeper.ask_agent(departure.LetFinish(connections=told, unsent=sum(last.values())), departure.NetworkHeld)
 
     # -- the moment of the freeze ----------------------------------------------------------------------------------------------
 
@@ -348,7 +348,7 @@ class HostSource(SourceBase):
         if self.store and (reasons := await self.storage_obstacles(now)):
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=reasons)
         if self.keeper.mode != "remote":  # at home set-id programs are what they are: it may be somebody else by now
-            await self.keeper.ask_agent(home.Leaves(pids=[self.pid, *self.group.procs()]), home.Leave)
+            await self.keeper.ask_agent(departure.Leaves(pids=[self.pid, *self.group.procs()]), departure.Leave)
         await self.choose_carrier(self.keeper.node, self.guest.numbers, record_locks=await self._record_locks())
         me = pidfd.identity(os.getpid())
         self.journal.write(BEGIN, pid=self.pid, keeper=me.pid, keeper_start=me.start, to=dataclasses.asdict(self.dest.node))
@@ -413,12 +413,12 @@ class HostSource(SourceBase):
             paths += [f"/proc/{pid}/cwd/" for pid in self.guest.pids()]
         await asyncio.to_thread(_stat_all, paths)  # a request that waits for us may have a directory
 
-    def _expire(self) -> home.Expire:
+    def _expire(self) -> departure.Expire:
         """Build the request that makes home invalidate this cell's caches. At home it also hands the guest's named pipes to the agent."""
         heard = not self.dest.looks_up
         if self.keeper.mode == "remote":
-            return home.Expire(heard=heard)
-        return home.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard)
+            return departure.Expire(heard=heard)
+        return departure.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard)
 
     async def check_mapped_locks(self) -> None:
         """As :meth:`SourceBase.check_mapped_locks`. On a host, the locks step checks home's files."""
@@ -436,16 +436,16 @@ class HostSource(SourceBase):
         """
         if self.keeper.mode == "remote":
             await locks.into_images(self.img, self._held, self.group.procs(), self.prepared.device, self.advance)
-            await self.keeper.ask_agent(home.Unlock(), home.Unlocked)
+            await self.keeper.ask_agent(departure.Unlock(), departure.Unlocked)
             return
         home_locks.check_record_locks(self.group.procs())
-        answer = await self.keeper.ask_agent(home.Inherit(pids=self.group.procs()), home.Inherited)
+        answer = await self.keeper.ask_agent(departure.Inherit(pids=self.group.procs()), departure.Inherited)
         if not answer.whole:  # an older agent can wait for record locks only
             self.flocks = home_locks.release(self.group.procs())
 
     async def _held(self) -> list[HeldLock]:
         """Return the guest's locks as listed by home's file server."""
-        return (await self.keeper.ask_agent(home.AskLocks(), home.Locks)).locks
+        return (await self.keeper.ask_agent(departure.AskLocks(), departure.Locks)).locks
 
     async def settled(self, outcome: Outcome) -> None:
         """Conclude the move. If the guest has arrived, keep the frozen original from affecting its locks and connections."""

@@ -34,7 +34,7 @@ from mig.homefs.callers import HAS_CLOSED, UNLOCK_CLOSED
 from mig.homefs.client import mount
 from mig.kernel import oom, priority, procfs, tracepoints
 from mig.kernel.cgroup import leave_unit
-from mig.messages import children, home, keeper_orders, semaphores, split
+from mig.messages import cell_network, cell_setup, children, departure, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.migration import Failed, KeepersRequest
@@ -141,7 +141,7 @@ class Keeper(RunningKeeper):
                 self.children.take_range(pid_range)
             case home.Kill():
                 self.over.set()
-            case home.Elsewhere():
+            case cell_setup.Elsewhere():
                 if self._source is not None:
                     self._source.hear_of_copy()
             case home.MayRun() as permission:
@@ -158,7 +158,7 @@ class Keeper(RunningKeeper):
                 self._check_parent(pid)
             case home.Foreground(on=on):
                 await self.prepared.cell.set_foreground(on)
-            case home.Move() as order:
+            case departure.Move() as order:
                 self._tasks.spawn(self._answered(order, self._move(order) if order.part is None else self._split(order)))
             case split.AskPart() as question:
                 self._tasks.spawn(self._splitter.describe(question))
@@ -168,7 +168,7 @@ class Keeper(RunningKeeper):
             case split.CancelSplit():
                 if self._moving is not None:
                     self._moving.cancel("its agent has exited")
-            case home.Save() as order:
+            case departure.Save() as order:
                 self._tasks.spawn(self._answered(order, self._save(order)))
             case home.Look():
                 self._tasks.spawn(self._send_facts())
@@ -182,17 +182,17 @@ class Keeper(RunningKeeper):
                 self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.tracers))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
-            case home.Network(network=lent):
+            case cell_network.Network(network=lent):
                 self.network.change(lent)
-            case home.Datagram(packet=packet):
+            case cell_network.Datagram(packet=packet):
                 self.network.deliver(packet)
-            case home.InUse(taken=taken):
+            case cell_network.InUse(taken=taken):
                 for what in self.ipc.have(taken):
                     self._tasks.spawn(self.tell_agent(home.Duplicated(what=what)))
                 self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
-            case home.AskBound(protocol=protocol, local=local):
+            case cell_network.AskBound(protocol=protocol, local=local):
                 address = self.network.who_has(protocol, local)
-                await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
+                await self.tell_agent(cell_network.Bound(protocol=protocol, local=local, address=address))
 
     async def _answer_closed(self, m: home.Caller) -> None:
         """Answer a query of :mod:`mig.agent.resources.closed_locks`. A guest that is moving or being killed keeps its locks."""
@@ -265,13 +265,13 @@ class Keeper(RunningKeeper):
         """Inspect the guest and send its current facts to the agent."""
         await self.tell_agent(home.Looked(facts=(await look(self)).to_map()))
 
-    def _prepare_dump(self, order: home.Move | home.Save) -> None:
+    def _prepare_dump(self, order: departure.Move | departure.Save) -> None:
         if self._splitter.inspections:
             what = f"{self.facts.comm} ({self.facts.pid}) is still being inspected for a split"
             raise MoveFailed(f"{what}, and keeps running on {self.node.name}", hint="try again")
         super()._prepare_dump(order)
 
-    async def _save(self, order: home.Save) -> None:
+    async def _save(self, order: departure.Save) -> None:
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
@@ -281,9 +281,9 @@ class Keeper(RunningKeeper):
             self._check_parent()
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
-            await self.tell_agent(home.Saved(number=order.number, error=MoveFailed(why).to_wire()))
+            await self.tell_agent(departure.Saved(number=order.number, error=MoveFailed(why).to_wire()))
 
-    async def _move(self, order: home.Move) -> None:
+    async def _move(self, order: departure.Move) -> None:
         """Move the guest to the node that the agent names, with this keeper as the source."""
         to, timeout = order.to, order.timeout
         timeouts.adopt_peer_factor(to.patience)
@@ -324,7 +324,7 @@ class Keeper(RunningKeeper):
             return
         moved: MoveResult = {**result.times(), **source.moved()}
         log.info("moved on to %s: %s", to.name, moved)
-        await self.tell_agent(home.Moved(ok=True, result=moved))
+        await self.tell_agent(departure.Moved(ok=True, result=moved))
         if not source.store:
             total = round((time.monotonic() - began) * 1e3, 1)
             await self.watchers.tell(Costs.from_map({"total_ms": total, "rss": self.row.rss, **moved}))
@@ -338,7 +338,7 @@ class Keeper(RunningKeeper):
             return "the memory of its guest is still arriving"
         return next((f"its guest has made {what}, which no other cell can use" for what in self.ipc.created()), "")
 
-    async def _split(self, order: home.Move) -> None:
+    async def _split(self, order: departure.Move) -> None:
         """Split a child off the guest, and move it to the node that the agent names."""
         await self._ping()  # the part's clocks must not be behind these
         before, self.row.state = self.row.state, "moving"

@@ -22,7 +22,7 @@ from mig.control_socket import ControlSocket, Reply
 from mig.errors import BadInput, MigError
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs, reserve
-from mig.messages import home, watch
+from mig.messages import departure, watch
 from mig.messages.message import Message
 from mig.messages.migration import Abort, Aborted, Failed, Go, KeepersRequest, Known, Running
 from mig.migration.journal import ABORTED, PREPARED, Journal
@@ -200,21 +200,21 @@ class KeeperBase:
     # -- as the source of the next move ----------------------------------------------------------------------------------------
 
     def _progress(self, step: str) -> None:
-        self._tasks.spawn(self.tell_agent(home.Progress(step=step)))
+        self._tasks.spawn(self.tell_agent(departure.Progress(step=step)))
 
     def _doubt(self, error: str) -> None:
         self.row.state = "in-doubt"
-        self._tasks.spawn(self.tell_agent(home.Doubt(error=error)))
+        self._tasks.spawn(self.tell_agent(departure.Doubt(error=error)))
 
-    async def _answered(self, order: home.Move | home.Save, work: Awaitable[None]) -> None:
+    async def _answered(self, order: departure.Move | departure.Save, work: Awaitable[None]) -> None:
         """Run ``work`` for a move or checkpoint request, and make sure that home gets a reply even if it raises."""
         try:
             await work
         except Exception as e:
             log.exception("the order '%s' failed", order.op)
             error = failure(f"{self.node.name} could not {order.op} {self.row.comm} ({self.row.pid})", e, "it is still there")
-            if isinstance(order, home.Save):
-                await self.tell_agent(home.Saved(number=order.number, error=error.to_wire()))
+            if isinstance(order, departure.Save):
+                await self.tell_agent(departure.Saved(number=order.number, error=error.to_wire()))
             elif self.committed:
                 self.over.set()  # the original must never run again; the new keeper reports to home
             else:
@@ -222,7 +222,7 @@ class KeeperBase:
                 await self._not_moved(error)
 
     async def _not_moved(self, error: MigError) -> None:
-        await self.tell_agent(home.Moved(ok=False, error=error.to_wire()))
+        await self.tell_agent(departure.Moved(ok=False, error=error.to_wire()))
 
     def close(self) -> None:
         """Release everything except the journal."""

@@ -41,7 +41,7 @@ from mig.homefs.client import mount
 from mig.homefs.protocol import MOUNT_ID_SIZE
 from mig.kernel import as_owner, libc
 from mig.kernel.cgroup_limits import Limits
-from mig.messages import home, pager
+from mig.messages import cell_network, cell_setup, home, pager
 from mig.messages.migration import KeepersRequest, Taken
 from mig.messages.units import Cgroups
 from mig.migration import workdir
@@ -150,7 +150,7 @@ class PreparingKeeper(KeeperBase):
             self._served = ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, self.prepared.cell.init_pid)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
-        join = partial(self.ask_agent, home.Speaks(), home.Joined)
+        join = partial(self.ask_agent, cell_network.Speaks(), cell_network.Joined)
         self._network = CellNetwork(device, self.prepared.cell.init_pid, lent, connect, join)
         if namespace is not None:
             namespace.close()
@@ -197,7 +197,7 @@ class PreparingKeeper(KeeperBase):
         """At home, fetch the real pipe ends and the guest's original credentials from the agent. A host's claims are not trusted for
         these.
         """
-        ends = await self.agent.talk(home.AskEnds(), home.Ends)
+        ends = await self.agent.talk(cell_setup.AskEnds(), cell_setup.Ends)
         self.proxies.take_real_ends(ends.pid, ends.fds)
         if self.mode == "home":
             self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}

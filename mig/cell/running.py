@@ -29,7 +29,7 @@ from mig.errors import MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks, priority, procfs
-from mig.messages import home
+from mig.messages import cell_setup, departure, home
 from mig.messages.children import Origin
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart, KeepersRequest
@@ -333,7 +333,7 @@ class RunningKeeper(DestinationKeeper):
         else:
             self._survivors.signal(sig, sender, origin, group=group, may_wait=self._moving is None)
 
-    def _prepare_dump(self, order: home.Move | home.Save) -> None:
+    def _prepare_dump(self, order: departure.Move | departure.Save) -> None:
         """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
         self._home_cgroups.sentinel.flush()
         self._direct_signals.flush()
@@ -477,7 +477,7 @@ class RunningKeeper(DestinationKeeper):
                 await asyncio.sleep(0.01)
         else:  # an agent that ends the guest stops the file server too, and its order comes before this answer
             with contextlib.suppress(TimeoutError):
-                await wait_for(self.agent.ask(home.AskClocks(), home.Clocks), timeouts.NOTICED())
+                await wait_for(self.agent.ask(cell_setup.AskClocks(), cell_setup.Clocks), timeouts.NOTICED())
             if self.over.is_set():
                 return
         log.error("home's files cannot be reached any more; killing the guest")

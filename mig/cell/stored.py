@@ -27,7 +27,7 @@ from mig.criu import images, io_uring, opened_paths
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs
-from mig.messages import home
+from mig.messages import departure, home
 from mig.messages.migration import Go, HomesPart, Images, KeepersRequest, Prepared, Ready, SourcesPart
 from mig.migration import workdir
 from mig.migration.journal import ARRIVED, BEGIN, COMMIT, ROLLED_BACK, RUNNING, Journal
@@ -106,8 +106,8 @@ class StoredKeeper(KeeperBase):
         try:
             while not self.over.is_set():
                 m = await self.agent.receive()
-                if m.get("op") == home.Move.op:
-                    order = home.Move.from_map(m)
+                if m.get("op") == departure.Move.op:
+                    order = departure.Move.from_map(m)
                     self._tasks.spawn(self._answered(order, self._move(order)))
                 elif m.get("op") == home.Kill.op:
                     self.over.set()
@@ -118,7 +118,7 @@ class StoredKeeper(KeeperBase):
 
     # -- moving on -------------------------------------------------------------------------------------------------------------
 
-    async def _move(self, order: home.Move) -> None:
+    async def _move(self, order: departure.Move) -> None:
         """Move the stored guest to the node that the agent names, with this keeper as the source."""
         to = order.to
         what = f"{self.row.comm} ({self.row.pid}) could not be brought to {to.name}"
@@ -137,7 +137,7 @@ class StoredKeeper(KeeperBase):
         if result.outcome is not Outcome.ARRIVED:
             await self._not_moved(as_error(result, what, self.node.name, left="stored"))
             return
-        await self.tell_agent(home.Moved(ok=True, result=source.moved()))
+        await self.tell_agent(departure.Moved(ok=True, result=source.moved()))
         await source.serve()
         self.over.set()
 
@@ -174,7 +174,7 @@ class StoredSource:
             case Step.SHIP:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)
-                if error := (await self.stored.ask_agent(home.Expire(), home.Expired)).error:
+                if error := (await self.stored.ask_agent(departure.Expire(), departure.Expired)).error:
                     raise MoveFailed(error)
                 kept = self.stored
                 self.bytes = await self._ship(rest=kept.rest, settings=kept.settings, uses=kept.uses, sockets=kept.sockets)

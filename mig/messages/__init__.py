@@ -1,4 +1,4 @@
-"""The messages that our processes exchange: one module for each connection, one class for each message.
+"""The messages that our processes exchange: one module for each connection or subject, one class for each message.
 
 Read ``message.py`` first for the base class, then ``migration.py`` (source and destination of a move) and ``home.py`` (keeper and home
 agent). docs/internals/messages.md is generated from these modules.

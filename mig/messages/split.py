@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from mig.messages.children import Origin
-from mig.messages.home import Expired, Held
+from mig.messages.departure import Expired, Held
 from mig.messages.message import Message
 from mig.model import ProcessFacts
 from mig.records import record

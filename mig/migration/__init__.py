@@ -4,6 +4,6 @@ A move is a sequence of undoable steps followed by a commit. Before the commit a
 the destination, unless the destination confirms that it aborted. So at most one copy ever runs.
 
 Start with ``machine.py``, the state machine without I/O. ``runner.py`` executes its instructions, ``source.py`` implements the steps
-that all sources share, ``peer.py`` talks to the destination, and ``journal.py`` makes the outcome recoverable after a crash. The
-destination's side is :mod:`mig.cell.destination`.
+that all sources share, ``freezer.py`` chooses the moment of the freeze, ``peer.py`` talks to the destination, and ``journal.py`` makes the
+outcome recoverable after a crash. The destination's side is :mod:`mig.cell.destination`.
 """

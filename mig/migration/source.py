@@ -136,9 +136,7 @@ class SourceBase(Freezer):
         return str(self.work / "img")
 
     async def choose_carrier(self, node: NodeInfo, members: Members, *, record_locks: bool) -> None:
-        """Choose how memory is transferred. ``members`` returns the processes whose memory may be hidden from CRIU
-        (:class:`LazyMemory`).
-        """
+        """Choose how memory is transferred. ``members`` returns the processes whose memory :class:`LazyMemory` may hide from CRIU."""
         able = await asyncio.to_thread(features.probe)
         hideable, self.sealed = await asyncio.to_thread(hide_memory.survey, pids := members())
         situation = Situation(

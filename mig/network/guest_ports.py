@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from mig.messages.home import PortsUsed
+from mig.messages.cell_network import PortsUsed
 from mig.messages.migration import HomesNetwork
 from mig.network import portset
 from mig.network.groups import Memberships

@@ -19,7 +19,9 @@ from typing import Protocol
 from mig import paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
-from mig.messages.home import Packets, PortsUsed, Stored
+from mig.messages.cell_network import PortsUsed
+from mig.messages.departure import Packets
+from mig.messages.home import Stored
 from mig.messages.migration import HomesNetwork, Taken
 from mig.model import ProcessFacts
 from mig.network import addresses, drops, external_contact, home_names, lost_datagrams, policy, portset, reuseport, rules, sender, sockets

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Container, Iterator
 
 from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
-from mig.messages.home import InUse
+from mig.messages.cell_network import InUse
 from mig.messages.migration import Taken
 from mig.network.used_ports import PortUsage, bind_tcp
 from mig.tasks import POLL_S, next_beat

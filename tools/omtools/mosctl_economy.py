@@ -13,7 +13,8 @@ from omtools import output
 if TYPE_CHECKING:
     import argparse
 
-    from mig.messages.control import Explained, Masked, Speed
+    from mig.messages.control import Explained, Masked
+    from mig.messages.node_control import Speed
 
 AddVerb = Callable[..., None]
 

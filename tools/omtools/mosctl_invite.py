@@ -15,7 +15,7 @@ from omtools import output, pool_daemon
 if TYPE_CHECKING:
     import argparse
 
-    from mig.messages.control import Invited
+    from mig.messages.node_control import Invited
     from omtools.client import Client
 
 _LONGEST = 24 * 60

@@ -23,8 +23,8 @@ from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
 from mig.kernel import procfs
 from mig.memory.modes import LEAVING
-from mig.messages.control import Gone
 from mig.messages.keeper_orders import End, Shelve, Unshelve
+from mig.messages.node_control import Gone
 from mig.model import GuestState, NodeInfo
 from mig.tasks import Tasks, wait_for
 from omdiscd.events import Events

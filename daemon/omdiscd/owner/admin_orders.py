@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from mig import paths
 from mig.config import Config
 from mig.errors import CannotMove, NotPermitted
-from mig.messages.control import Gone, Left, Opened
+from mig.messages.node_control import Gone, Left, Opened
 from mig.model import NodeInfo
 from mig.records import record
 from mig.tasks import wait_for

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from mig import escaping, paths, timeouts, wire
 from mig.errors import BadInput, NoDaemon, NotPermitted
-from mig.messages import control, join
+from mig.messages import join, node_control
 from mig.model import NodeInfo
 from mig.trust import keys
 from mig.trust.invitation import SECRET, Invitation, Token, find
@@ -56,12 +56,12 @@ class Invitations:
 
     # -- for root of this node ----------------------------------------------------------------------------------------------------
 
-    async def invite(self, call: Call) -> control.Invited:
+    async def invite(self, call: Call) -> node_control.Invited:
         """Create an invitation, and return its token and this node's addresses."""
         _only_root(call)
         if not self._cluster():
             raise NoDaemon("omdiscd runs here without a cluster key, so it is in no pool", hint="mosctl reload, if there is a key now")
-        m = call.read(control.Invite)
+        m = call.read(node_control.Invite)
         seconds, uses = m.seconds, m.uses
         if not 0 < seconds <= LONGEST or uses < 0:
             raise BadInput(f"an invitation is good for 1 to {LONGEST} seconds, and for any number of machines or some")
@@ -80,16 +80,16 @@ class Invitations:
         others = [a for card in addresses.multicast_interfaces() for a in (card.v4, card.v6) if a and a != me.addr] if me.everywhere else []
         return {"token": Token(me.fingerprint, secret).text(), "name": made.name, "addr": me.addr, "others": others, "port": me.port}
 
-    async def show(self, call: Call) -> control.Invitations:
+    async def show(self, call: Call) -> node_control.Invitations:
         """List all stored invitations."""
         _only_root(call)
         self._tidy()
         return {"invitations": [i.row(clock()) for i in self._all]}
 
-    async def withdraw(self, call: Call) -> control.Withdrawn:
+    async def withdraw(self, call: Call) -> node_control.Withdrawn:
         """Revoke the named invitation, or all of them if no name is given."""
         _only_root(call)
-        name, now = call.read(control.Withdraw).name, clock()
+        name, now = call.read(node_control.Withdraw).name, clock()
         chosen = [i for i in self._all if name in ("", i.name)]
         if name and not chosen:
             raise BadInput(f"there is no invitation {name}", hint="mosctl invite list shows them")

@@ -20,6 +20,7 @@ from mig.guard.state import Guarded
 from mig.inspect import own_sockets
 from mig.kernel import procfs
 from mig.messages import control as c
+from mig.messages import node_control
 from mig.messages.nodes import Considered, WouldGuard
 from mig.messages.orders import Lock
 from mig.model import NodeInfo
@@ -250,7 +251,7 @@ class Operations:
             return None
         return await self.starts.choose(s.pid, names)
 
-    async def reload(self, call: Call) -> c.Reloaded:
+    async def reload(self, call: Call) -> node_control.Reloaded:
         """Reload the configuration and the cluster keys."""
         _only_root(call.caller, "have omdiscd read its configuration again")
         return {"said": self._reload()}

@@ -8,6 +8,7 @@ from typing import Any
 
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
 from mig.messages import control as c
+from mig.messages import node_control
 from mig.messages.nodes import Steer
 from mig.model import NodeInfo
 from omdiscd.guests.registry import Link
@@ -47,7 +48,7 @@ class OwnerOperations:
     async def block(self, call: Call) -> Mapping[str, Any]:
         """Make this node, or the named one, refuse new guests."""
         _only_root(call, "block a node")
-        if (n := self._elsewhere(call.read(c.Block).node)) is not None:
+        if (n := self._elsewhere(call.read(node_control.Block).node)) is not None:
             return await remote_admin.ask(n, Steer(do="block"), call.item)
         self.admin.block()
         return {}
@@ -55,28 +56,28 @@ class OwnerOperations:
     async def noblock(self, call: Call) -> Mapping[str, Any]:
         """Lift the administrator's block on this node or the named one. The node may stay closed because its owner is present."""
         _only_root(call, "unblock a node")
-        n = self._elsewhere(call.read(c.Noblock).node)
+        n = self._elsewhere(call.read(node_control.Noblock).node)
         return await remote_admin.ask(n, Steer(do="noblock"), call.item) if n is not None else self.admin.noblock()
 
     async def expel(self, call: Call) -> Mapping[str, Any]:
         """Block this node, or the named one, and evict its guests; see :meth:`AdminOrders.expel`."""
         _only_root(call, "expel guests")
-        m = call.read(c.Expel)
+        m = call.read(node_control.Expel)
         if (n := self._elsewhere(m.node)) is not None:
             return await remote_admin.ask(n, Steer(do="expel", fast=m.fast), call.item)
         return await self.admin.expel(call.item, fast=m.fast)
 
-    async def expel_for(self, call: Call) -> c.Left:
+    async def expel_for(self, call: Call) -> node_control.Left:
         """Set a named block on this node, and wait until its guests have left."""
         _only_root(call, "expel guests")
-        m = call.read(c.ExpelFor)
+        m = call.read(node_control.ExpelFor)
         self.queues.add(m.name, fast=m.fast)
         return await self.admin.wait_until_empty(call.item, f"mosctl noblock --for {m.name}", m.grace_s)
 
-    async def noblock_for(self, call: Call) -> c.Opened:
+    async def noblock_for(self, call: Call) -> node_control.Opened:
         """Lift a named block of this node. All other blocks stay."""
         _only_root(call, "unblock a node")
-        self.queues.remove(call.read(c.NoblockFor).name)
+        self.queues.remove(call.read(node_control.NoblockFor).name)
         me = self.evictor.targets.me()
         return {"accepting": me.accepting, "why_not": me.why_not}
 
@@ -88,7 +89,7 @@ class OwnerOperations:
         n = targets.find(name)
         return None if n.id == targets.me().id else n
 
-    async def bring(self, call: Call) -> c.Left:
+    async def bring(self, call: Call) -> node_control.Left:
         """Move all of this node's guests back home, and stream the outcome for each."""
         _only_root(call, "bring guests home")
         self._keep_home()
@@ -98,7 +99,7 @@ class OwnerOperations:
         left, moved, failures = len(away), 0, list[str]()
         await call.item(left=left)
         turns = asyncio.Semaphore(_BRINGING)
-        done: asyncio.Queue[c.CameHome] = asyncio.Queue()
+        done: asyncio.Queue[node_control.CameHome] = asyncio.Queue()
         tasks = [asyncio.ensure_future(self._bring(a, turns, done)) for a in away]
         try:
             while left:
@@ -115,10 +116,10 @@ class OwnerOperations:
             raise CannotMove(f"{moved} guests have come home, {len(failures)} could not", reasons=failures)
         return {"moved": moved}
 
-    async def _bring(self, a: Link, turns: asyncio.Semaphore, done: asyncio.Queue[c.CameHome]) -> None:
+    async def _bring(self, a: Link, turns: asyncio.Semaphore, done: asyncio.Queue[node_control.CameHome]) -> None:
         assert a.state is not None
         mover, s = self.evictor.mover, a.state
-        item: c.CameHome = {"pid": s.pid, "comm": s.comm, "from": s.where, "outcome": "arrived"}
+        item: node_control.CameHome = {"pid": s.pid, "comm": s.comm, "from": s.where, "outcome": "arrived"}
         async with turns:
             try:
                 subject = mover.subject(s.pid)

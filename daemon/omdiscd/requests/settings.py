@@ -8,6 +8,7 @@ from mig.config import Config
 from mig.errors import BadInput, NotPermitted
 from mig.kernel import procfs
 from mig.messages import control as c
+from mig.messages import node_control
 from omdiscd.balance.switches import WORDS, Switches
 from omdiscd.events import Events
 from omdiscd.load import resources
@@ -34,10 +35,10 @@ class SettingsOperations:
         """Return the handlers by op name."""
         return {"setspeed": self.setspeed, "switch": self.switch, "mask": self.mask}
 
-    async def setspeed(self, call: Call) -> c.Speed:
+    async def setspeed(self, call: Call) -> node_control.Speed:
         """Override this node's speed, relative to the reference CPU, until the next reboot. 0 restores the configured or measured speed."""
         _only_root(call, "set the speed of this node")
-        speed = call.read(c.SetSpeed).speed
+        speed = call.read(node_control.SetSpeed).speed
         if not 0 <= speed <= FASTEST:
             raise BadInput(f"speed {speed:g} makes no sense: it must be 0 to {FASTEST:g}", hint="1.0 is a standard CPU; 0 measures it")
         self.switches.speed = speed
@@ -48,9 +49,9 @@ class SettingsOperations:
         self.events.add("setspeed", home=info.name, outcome=f"{info.speed:g}")
         return {"speed": info.speed}
 
-    async def switch(self, call: Call) -> c.Switched:
+    async def switch(self, call: Call) -> node_control.Switched:
         """Turn one of the switches in :data:`omdiscd.balance.switches.WORDS` on or off."""
-        m = call.read(c.Switch)
+        m = call.read(node_control.Switch)
         name, on = m.name, m.on
         if name not in WORDS:
             raise BadInput(f"{name!r} is not a switch; known: {', '.join(WORDS)}")

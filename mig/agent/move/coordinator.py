@@ -37,7 +37,7 @@ from mig.deputy.convert import Deputy
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.kernel import libc, pidfd, procfs, reserve
-from mig.messages import file_server, home, orders, split
+from mig.messages import cell_setup, departure, file_server, home, orders, split
 from mig.messages.children import ChildSignal
 from mig.migration import replaced_files
 from mig.migration.machine import Outcome
@@ -225,7 +225,7 @@ class MoveCoordinator:
             await self._resources.open(g.facts, g.node.addr, is_part=True)
             self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
             request = self._requests.build(1, wanted.kind, wanted.hold_s)
-            move = home.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)
+            move = departure.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)
             await self._children.watch_signals([pid for pid in g.facts.tree if pid != g.pid], None)
             answer = await self.parent.move(move, self._on_parent_report, partial(self._resources.expire_names, heard=True))
             if answer is None:  # the source is lost, so only the destination knows the outcome
@@ -246,12 +246,12 @@ class MoveCoordinator:
         await self._children.wait_until_shown()
         return answer.result or {} if answer is not None else {}
 
-    def _on_parent_report(self, m: home.Progress | home.Doubt | ChildSignal | split.GivenAway) -> None:
+    def _on_parent_report(self, m: departure.Progress | departure.Doubt | ChildSignal | split.GivenAway) -> None:
         if isinstance(m, ChildSignal):
             self._children.forward(m)
         elif isinstance(m, split.GivenAway):
             self._children.begin_gap(m.since_ns)
-        elif isinstance(m, home.Doubt):
+        elif isinstance(m, departure.Doubt):
             self.on_doubt(m.error)
         elif self.order is not None:
             self.order.progress(m.step)
@@ -274,7 +274,7 @@ class MoveCoordinator:
             if not hop.is_answered:
                 self._keepers.listener.expect(epoch, to.id, order.begin(g.new_move_id()))
                 request = self._requests.build(epoch, wanted.kind, wanted.hold_s)
-                await k.send(home.Move(to=to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory))
+                await k.send(departure.Move(to=to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory))
             answer = await hop.wait(lambda: g.life)
         except OSError as e:
             raise MigError(f"the connection to {g.row.where} broke: {e}") from e
@@ -347,7 +347,7 @@ class MoveCoordinator:
         """End the wait for a keeper that is the source of a move, and will not report."""
         if self._hop is not None:
             error = (MigError if what.is_lost else MoveFailed)(f"{self._guest.name} {what.failure}")
-            self._hop.answer(home.Moved(ok=False, error=error.to_wire()) if what.failure else home.Moved(ok=True))
+            self._hop.answer(departure.Moved(ok=False, error=error.to_wire()) if what.failure else departure.Moved(ok=True))
 
     # -- news from keepers and from the pool -----------------------------------------------------------------------------------
 
@@ -355,15 +355,15 @@ class MoveCoordinator:
         if self.order is not None:
             self.order.add_boot(k.boot)
 
-    def on_report(self, k: KeeperLink, m: home.Progress | home.Doubt | home.Moved | home.Accepted) -> None:
+    def on_report(self, k: KeeperLink, m: departure.Progress | departure.Doubt | departure.Moved | home.Accepted) -> None:
         """Handle a keeper's report about a move.  Only the source of the move in progress can put it in doubt or end it."""
         hop = self._hop if self._hop is not None and self._hop.source is k else None
         match m:
-            case home.Progress(step=step) if self.order is not None:
+            case departure.Progress(step=step) if self.order is not None:
                 self.order.progress(step)
-            case home.Doubt(error=error) if hop is not None:
+            case departure.Doubt(error=error) if hop is not None:
                 self.on_doubt(error)
-            case home.Moved() if hop is not None:
+            case departure.Moved() if hop is not None:
                 hop.answer(m)
             case home.Accepted(unconfirmed=unconfirmed) if k.epoch > self._guest.life.epoch:
                 if self._hop is not None:
@@ -372,7 +372,7 @@ class MoveCoordinator:
                     self.order.is_accepted = True
                 self._resources.network.goes_on(k.epoch)
                 if self._guest.life.epoch:
-                    self._keepers.send(home.Elsewhere())
+                    self._keepers.send(cell_setup.Elsewhere())
                 elif self._source is not None:
                     self._source.hear_of_copy()
 

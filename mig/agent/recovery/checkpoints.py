@@ -38,8 +38,8 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard.state import Guarded
 from mig.homefs.locks.killed_cell import describe_freed_locks
 from mig.kernel import clocks, procfs
+from mig.messages import departure, home, orders
 from mig.messages import file_server as f
-from mig.messages import home, orders
 from mig.model import ProcessFacts, ProcessId, SaveResult
 from mig.os_errors import explain_exception, failure
 from mig.sandbox.view import View
@@ -76,7 +76,7 @@ class Checkpoints:
         self._opened = False  # whether the job's directory exists
         self._arrival: CheckpointReceiver | None = None
         self._marked: asyncio.Future[None] | None = None
-        self._saved: asyncio.Future[home.Saved] | None = None
+        self._saved: asyncio.Future[departure.Saved] | None = None
         self._signals: list[tuple[int, home.Signal]] = []
         self._undelivered: list[home.Signal] = []  # they have come during a dump, so they belong after its mark, if it gets one
         self._restarted_from = 0
@@ -151,7 +151,7 @@ class Checkpoints:
         try:
             async with self._dumping:
                 request = self._requests.build(epoch, "store")
-                await k.send(home.Save(number=self.number, request=request, ahead=True))
+                await k.send(departure.Save(number=self.number, request=request, ahead=True))
                 coming = asyncio.create_task(self._receive(epoch, arrival))
                 coming.add_done_callback(lambda t: t.cancelled() or t.exception())  # the host may report a better cause
                 await self._wait_for_dump(arrival, what)
@@ -215,7 +215,7 @@ class Checkpoints:
                 raise MoveFailed(f"no checkpoint of {what} was taken: {where} does not answer; it keeps running there")
             came = arrival.progress
 
-    async def _wait_for_outcome(self, arrival: CheckpointReceiver, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
+    async def _wait_for_outcome(self, arrival: CheckpointReceiver, coming: asyncio.Task[int]) -> tuple[departure.Saved, int]:
         """Return the keeper's report and the checkpoint's size on disk. Raises the local error if there is one, else the host's."""
         assert self._saved is not None
         await asyncio.wait([self._saved, coming], return_when=asyncio.FIRST_COMPLETED)  # type: ignore[type-var]
@@ -249,7 +249,7 @@ class Checkpoints:
         try:
             if shared := await self._resources.shared_unlinked():
                 self._abort(f"it shares the deleted file {shared[0].path} with {shared[0].holder} at home, and a restart would get a copy")
-                await k.send(home.Marked())  # the keeper resumes the guest, and finds its connection closed
+                await k.send(departure.Marked())  # the keeper resumes the guest, and finds its connection closed
                 return
             arrival = self._arrival
             await self._set_mark(number)
@@ -264,9 +264,9 @@ class Checkpoints:
             return
         if marked is self._marked and not marked.done():  # else the keeper has timed out, and would take this for its next answer
             marked.set_result(None)
-            await k.send(home.Marked())
+            await k.send(departure.Marked())
 
-    def on_saved(self, m: home.Saved) -> None:
+    def on_saved(self, m: departure.Saved) -> None:
         """Handle the keeper's report about a checkpoint."""
         if self._saved is not None and not self._saved.done() and m.number == self.number:
             self._saved.set_result(m)
@@ -274,7 +274,7 @@ class Checkpoints:
     def on_keeper_lost(self) -> None:
         """Fail the checkpoint in progress, because its keeper will never report."""
         self._abort("its host is gone")
-        self.on_saved(home.Saved(number=self.number, error=MoveFailed("its host is gone").to_wire()))
+        self.on_saved(departure.Saved(number=self.number, error=MoveFailed("its host is gone").to_wire()))
 
     def _abort(self, why: str) -> None:
         if self._arrival is not None:

@@ -9,7 +9,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.kernel import procfs
-from mig.messages import home
+from mig.messages import cell_network, home
 from mig.messages.migration import HomesNetwork
 from mig.network.home import HomeNetwork
 from mig.network.ports import Question
@@ -40,20 +40,20 @@ class NetworkLink:
                 self.join(k.epoch)
                 if k.epoch == self._guest.life.epoch:
                     self.network.arrived(k.epoch, home=False)
-            await k.send(home.Joined())
+            await k.send(cell_network.Joined())
         except OSError as e:
             where = self._guest.row.where
             log.warning("the guest on %s cannot use our network: %s", where, e or type(e).__name__)
             self.network_failed(f"on {where} it cannot use its home's network ({e or type(e).__name__}): bring it home")
 
     def ask_bound(self, question: Question) -> None:
-        self._keepers.send(home.AskBound(protocol=question.protocol, local=question.local))
+        self._keepers.send(cell_network.AskBound(protocol=question.protocol, local=question.local))
 
     def lend(self, network: HomesNetwork) -> None:
-        self._keepers.send(home.Network(network=network))
+        self._keepers.send(cell_network.Network(network=network))
 
     def deliver(self, packet: bytes) -> None:
-        self._keepers.send(home.Datagram(packet=packet))
+        self._keepers.send(cell_network.Datagram(packet=packet))
 
     def network_failed(self, reason: str) -> None:
         self._guest.emit("network", "failed", reason=reason)

@@ -27,8 +27,8 @@ from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import as_owner, clocks, ipc, mount_api, procfs
+from mig.messages import cell_network, cell_setup, departure, home, semaphores
 from mig.messages import file_server as f
-from mig.messages import home, semaphores
 from mig.messages.message import read
 from mig.messages.migration import Taken
 from mig.model import HeldLock, ProcessFacts
@@ -260,78 +260,78 @@ class Resources:
                 self._tasks.spawn(self.externals.semaphores.exchange(k, request, partial(self._keepers.send_to, k)))
             case semaphores.Unsupported(what=what):
                 self._tasks.spawn(self.conflicts.recall(f"it uses a semaphore of home's in a way that works only there ({what})"))
-            case home.Hold(ports=ports, quiet=quiet):
+            case departure.Hold(ports=ports, quiet=quiet):
                 await reach(Fault.BEFORE_HELD)
                 self.network.gate(ports)
                 if quiet:
                     self.network.hold_there([])
                 told, _ = await all_of(self.files.ask(f.AskMisnamed(), f.Misnamed), self.externals.hold())
-                await k.send(home.Held(misnamed=told.misnamed, databases=told.databases))
-            case home.HoldNetwork(connections=connections, pids=pids):
+                await k.send(departure.Held(misnamed=told.misnamed, databases=told.databases))
+            case departure.HoldNetwork(connections=connections, pids=pids):
                 if pids is None:
                     self.network.hold_there(_connections(connections))
                     if not k.keeps_datagrams:
                         self.network.warn_of_older_host()
                 elif self._keepers.is_local(k):
                     self.network.hold_here(sockets.of_tree(pids))
-                await k.send(home.NetworkHeld())
-            case home.LetFinish(connections=connections, unsent=unsent):
+                await k.send(departure.NetworkHeld())
+            case departure.LetFinish(connections=connections, unsent=unsent):
                 self.network.let_finish(_connections(connections), unsent)
-                await k.send(home.NetworkHeld())
-            case home.AskPackets():
+                await k.send(departure.NetworkHeld())
+            case departure.AskPackets():
                 await k.send(self.network.packets(k.epoch))
-            case home.Unsent(size=size):
+            case departure.Unsent(size=size):
                 self.network.left_behind.note(k.epoch, size)
-            case home.PortsWanted(count=count):
+            case cell_network.PortsWanted(count=count):
                 self.network.wants(k.epoch, count)
-            case home.PortsUsed() as report:
+            case cell_network.PortsUsed() as report:
                 self.network.used(k.epoch, report)
-            case home.Unhold():
+            case departure.Unhold():
                 self.externals.resume()
                 self.network.stays()
-            case home.AskLocks():
-                await k.send(home.Locks(locks=await self.locks()))
-            case home.Inherit(pids=pids):
+            case departure.AskLocks():
+                await k.send(departure.Locks(locks=await self.locks()))
+            case departure.Inherit(pids=pids):
                 if self._keepers.is_local(k):
                     await self.inherit_locks(pids)
-                await k.send(home.Inherited(whole=True))
-            case home.Leaves(pids=pids):
+                await k.send(departure.Inherited(whole=True))
+            case departure.Leaves(pids=pids):
                 if self._keepers.is_local(k):
                     await self.files.serve(Guest.of(pids[0], pids))
-                await k.send(home.Leave())
-            case home.Unlock():
+                await k.send(departure.Leave())
+            case departure.Unlock():
                 await self.files.ask(f.HandOver(), f.HandedOver)
-                await k.send(home.Unlocked())
-            case home.Relock():
+                await k.send(departure.Unlocked())
+            case departure.Relock():
                 await self.files.give_up_locks()
-                await k.send(home.Relocked())
-            case home.AskClocks():
+                await k.send(departure.Relocked())
+            case cell_setup.AskClocks():
                 k.set_clock_offset(self.clock_offset[0])
                 monotonic, boottime = clocks.now(self.clock_offset)
-                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.clock_offset, realtime=time.time_ns()))
-            case home.AskEnds():
+                await k.send(cell_setup.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.clock_offset, realtime=time.time_ns()))
+            case cell_setup.AskEnds():
                 fds, groups = self.externals.numbers(), cgroups.cgroups(self._guest.pid)
-                ends_here = home.Ends(
+                ends_here = cell_setup.Ends(
                     pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups,
                     files=self.externals.files() or None, semaphores=self.externals.semaphores.fds() or None,
                     sandbox=facts.sandbox.to_map() if facts.sandbox else None, view=list(self.view) if self.view else None,
                 )  # fmt: skip
                 await k.send(ends_here)
-            case home.AskRefused(files=wanted, sockets=ends):
+            case cell_setup.AskRefused(files=wanted, sockets=ends):
                 if self._keepers.is_local(k):
                     # a stored guest's files were checked when it was stored
                     files = [] if stored else (await self.files.ask(f.AskRefused(files=wanted), f.Refused)).files
-                    await k.send(home.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
+                    await k.send(cell_setup.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
             case home.Answer() as answer:
                 self.conflicts.on_answer(answer)
-            case home.AskBusy(unread=unread):
+            case cell_setup.AskBusy(unread=unread):
                 if self._keepers.is_local(k):
                     self._peers.suspend()
                     self.pipes.make_room(unread)
                     self.network.make_room()
                 originals = self._originals if self._keepers.is_local(k) else []
-                await k.send(home.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
-            case home.Expire(leaves=leaves, unread=unread, heard=heard):
+                await k.send(cell_setup.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
+            case departure.Expire(leaves=leaves, unread=unread, heard=heard):
                 try:
                     misnamed, error = await self.expire_names(heard=heard), ""
                 except MoveFailed as e:
@@ -340,14 +340,14 @@ class Resources:
                 if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
-                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error))
-            case home.AskReplaced():
-                await k.send(home.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
-            case home.KeepNames(names=names):
-                await k.send(home.NamesKept(count=await self.keep_names(names)))
-            case home.NamesBack():
+                await k.send(departure.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error))
+            case departure.AskReplaced():
+                await k.send(departure.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
+            case departure.KeepNames(names=names):
+                await k.send(departure.NamesKept(count=await self.keep_names(names)))
+            case departure.NamesBack():
                 await self.settle_names(back=True)
-                await k.send(home.NamesAreBack())
+                await k.send(departure.NamesAreBack())
             case _:
                 return False
         return True

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from mig import paths, timeouts, wire
 from mig.errors import CannotMove, MigError
-from mig.messages import home, split
+from mig.messages import departure, home, split
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message, read
 from mig.tasks import wait_for
@@ -43,29 +43,29 @@ class ParentLink:
             m = await wire.arecv(self._sock)
         except (OSError, EOFError) as e:
             raise CannotMove(f"guest {parent}, to which process {pid} belongs, has exited or does not respond") from e
-        if refusal := read(m, home.Moved):
+        if refusal := read(m, departure.Moved):
             raise MigError.from_wire(refusal.error)
         offer = split.Offer.from_map(m)
         self.watches_parent = bool(offer.watches_parent)
         return offer
 
     async def move(
-        self, order: home.Move, on_report: Callable[[home.Progress | home.Doubt | ChildSignal | split.GivenAway], None],
+        self, order: departure.Move, on_report: Callable[[departure.Progress | departure.Doubt | ChildSignal | split.GivenAway], None],
         expire: Callable[[], Awaitable[object]],
-    ) -> home.Moved | None:  # fmt: skip
+    ) -> departure.Moved | None:  # fmt: skip
         """Have the parent's keeper move the part, and return the outcome; None if the parent guest was lost before it was known."""
         assert self._sock is not None
         await self.tell(order)
         with contextlib.suppress(OSError, EOFError):
             while True:
                 m = await wire.arecv(self._sock)
-                match read(m, home.Moved, home.Progress, home.Doubt, ChildSignal, split.SyncPart, split.GivenAway):
-                    case home.Moved() as outcome:
+                match read(m, departure.Moved, departure.Progress, departure.Doubt, ChildSignal, split.SyncPart, split.GivenAway):
+                    case departure.Moved() as outcome:
                         return outcome
                     case split.SyncPart():
                         await expire()
-                        await self.tell(home.Expired())
-                    case home.Progress() | home.Doubt() | ChildSignal() | split.GivenAway() as report:
+                        await self.tell(departure.Expired())
+                    case departure.Progress() | departure.Doubt() | ChildSignal() | split.GivenAway() as report:
                         on_report(report)
         return None
 

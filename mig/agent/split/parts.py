@@ -29,7 +29,7 @@ from mig.channels.sockets import SocketEnd
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
 from mig.kernel import libc, procfs
-from mig.messages import file_server, home, split
+from mig.messages import departure, file_server, home, split
 from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, Process, Rescan
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
@@ -71,7 +71,8 @@ class _Split:
     async def listen(self) -> None:
         with contextlib.suppress(OSError, EOFError):
             while True:
-                if m := read(got := await wire.arecv(self.sock), home.Move, home.Expired, home.Stopped, home.Continued, split.Ended):
+                got = await wire.arecv(self.sock)
+                if m := read(got, departure.Move, departure.Expired, home.Stopped, home.Continued, split.Ended):
                     self.news.put_nowait(m)
                 elif read(got, ParentDeathSignal):
                     self.wants_death_signal.set()
@@ -151,7 +152,7 @@ class Parts:
 
     # -- the split -------------------------------------------------------------------------------------------------------------
 
-    async def _split_off(self, s: _Split) -> home.Moved | None:
+    async def _split_off(self, s: _Split) -> departure.Moved | None:
         """Return the outcome, or None if the guest was lost before it was known."""
         g = self._guest
         with contextlib.suppress(TimeoutError):  # a guest may ask for a split as soon as it runs, before its own move is concluded
@@ -220,7 +221,7 @@ class Parts:
             report.cancel()
             ended.cancel()
 
-    async def _move(self, s: _Split) -> home.Moved | None:
+    async def _move(self, s: _Split) -> departure.Moved | None:
         g, part = self._guest, await self._ask(s.pid, dry_run=False)
         if (link := self._children.link_of(s.pid)) is None:
             raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
@@ -229,7 +230,7 @@ class Parts:
         others = [pid for pid in (part.facts.ppid, g.pid, *self._relatives.pids, *self._children.pids()) if pid not in s.tree]
         facts = await self._facts_at_home(s, part)
         await s.tell(split.Offer(link=s.lent[0], facts=facts, where=g.row.where, relatives=others, watches_parent=True))
-        if not isinstance(order := await s.news.get(), home.Move):
+        if not isinstance(order := await s.news.get(), departure.Move):
             raise CannotMove(f"the agent of process {s.pid} exited before the split began")
         s.close_lent()
         self._keepers.send(dataclasses.replace(order, part=s.pid))
@@ -242,18 +243,18 @@ class Parts:
     async def _watch_agent(self, s: _Split) -> None:
         """Pass the answer of the child's agent on to the keeper, and cancel the split if that agent exits."""
         while (m := await s.news.get()) is not None:
-            if isinstance(m, home.Expired):
-                self._keepers.send(home.Expired(misnamed=await self._misnamed()))
+            if isinstance(m, departure.Expired):
+                self._keepers.send(departure.Expired(misnamed=await self._misnamed()))
             else:
                 s.note_early(m)
         s.news.put_nowait(None)
         self._keepers.send(split.CancelSplit())
 
-    async def _relay_reports(self, s: _Split) -> home.Moved | None:
+    async def _relay_reports(self, s: _Split) -> departure.Moved | None:
         g = self._guest
         while True:
             match report := await self._next_report():
-                case None | home.Moved():
+                case None | departure.Moved():
                     return report
                 case split.HoldPart():
                     g.post(InputHeld(g.life.epoch))
@@ -268,7 +269,7 @@ class Parts:
                     await s.tell(report)
 
     async def _send_held(self) -> None:
-        self._keepers.send(home.Held(misnamed=await self._misnamed()))
+        self._keepers.send(departure.Held(misnamed=await self._misnamed()))
 
     async def _misnamed(self) -> list[str]:
         return (await self._resources.files.ask(file_server.AskMisnamed(), file_server.Misnamed)).misnamed
@@ -321,7 +322,8 @@ class Parts:
             self._asked = None
         if self._reports is None or k is not self._keepers.current:
             return False
-        about_move = (split.HoldPart, split.SyncPart, split.LateSignal, home.Progress, home.Doubt, home.Moved) if self._split else ()
+        kinds = (split.HoldPart, split.SyncPart, split.LateSignal, departure.Progress, departure.Doubt, departure.Moved)
+        about_move = kinds if self._split else ()
         if (report := read(m, split.Part, *about_move)) is not None:
             self._reports.put_nowait(report)
         return report is not None
@@ -413,5 +415,5 @@ class Parts:
         await relay.end(ended.status, has_survivors=ended.has_survivors)
 
 
-def _refusal(error: MigError) -> home.Moved:
-    return home.Moved(ok=False, error=error.to_wire())
+def _refusal(error: MigError) -> departure.Moved:
+    return departure.Moved(ok=False, error=error.to_wire())

@@ -15,7 +15,7 @@ from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
-from mig.messages.home import Packets, Unsent
+from mig.messages.departure import Packets, Unsent
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, drops, interfaces, oversized, sockets
 from mig.network.cell_rules import CellRules

@@ -16,7 +16,7 @@ from pathlib import Path
 from mig import timeouts
 from mig.cell.resources.bindings import Bindings
 from mig.kernel import netlink
-from mig.messages import home
+from mig.messages import cell_network, home
 from mig.messages.message import Message
 from mig.messages.migration import HomesNetwork
 from mig.network import groups, nft, portset
@@ -117,7 +117,7 @@ class CellPorts:
         is_pending = self._dirty or self._lingering or self._bound or self._groups or self._samples or self._buckets or self._wanted
         return bool(is_pending) or not self._counts.read() == self._counted == (0, len(self._ignore))
 
-    def _news(self) -> home.PortsUsed | None:
+    def _news(self) -> cell_network.PortsUsed | None:
         counts = tcp, udp = self._counts.read()
         datagrams = self._census.bound("udp", connected=True) if udp else set()
         bound = (self._census.bound("tcp") if tcp else set()) | self._lasting(datagrams)
@@ -137,7 +137,7 @@ class CellPorts:
         own = sum(self._pool >> p & 1 for p in ports)
         self._dirty, self._bound, self._counted, self._foreign = False, bound, counts, max(0, tcp - own)
         self._wanted = wanted(max(own, 2 * sum(self._pool >> p[2] & 1 for p in datagrams)), connecting=connecting)
-        return home.PortsUsed(
+        return cell_network.PortsUsed(
             pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound), groups=joined, locks=locks,
             tcp=portset.ranges(portset.of_ports(ports | {p for protocol, _, p in bound if protocol == "tcp"})),
             udp=portset.ranges(portset.of_ports(p for _, _, p in datagrams)),
@@ -191,7 +191,7 @@ class CellPorts:
         if count > have and count > self._wanted * 9 // 8:
             self._wanted = count
             self._answered.clear()
-            await self._tell(home.PortsWanted(count=count))
+            await self._tell(cell_network.PortsWanted(count=count))
             if 2 * used + 2 * _EVERY > have:
                 try:
                     await wait_for(self._answered.wait(), timeouts.ASKED())

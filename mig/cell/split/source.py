@@ -35,7 +35,7 @@ from mig.inspect.cut import Cut, Route
 from mig.kernel import pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.modes import WORTH_PRECOPY
-from mig.messages import home
+from mig.messages import departure, home
 from mig.messages.split import HoldPart, LateSignal, SyncPart
 from mig.migration import robust_locks
 from mig.migration.journal import BEGIN
@@ -56,7 +56,7 @@ _MODES = {Route.FROM_REST: 1, Route.TO_REST: 2, Route.TO_REST_WITH_OTHERS: 2}
 class SplitSource(HostSource):
     """The steps of one split of the subtree that ``survey`` has described. ``connect`` opens a connection to the guest's agent."""
 
-    def __init__(self, survey: Survey, order: home.Move, connect: Connect) -> None:
+    def __init__(self, survey: Survey, order: departure.Move, connect: Connect) -> None:
         # No memory may stay behind: the part must not depend on this node, and its root's memory goes with the conversion.
         is_small = order.memory[0] == "auto" and survey.facts.rss < WORTH_PRECOPY
         mode = "full" if is_small or order.memory[0] == "full" else "pre-copy-only"
@@ -105,7 +105,7 @@ class SplitSource(HostSource):
                 self.guest.part = self.group
                 self.group.capture(lambda: procfs.tree(self.pid))
             case Step.HOLD:
-                await self._look_up((await self.keeper.ask_agent(HoldPart(), home.Held)).misnamed)
+                await self._look_up((await self.keeper.ask_agent(HoldPart(), departure.Held)).misnamed)
             case Step.FREEZE:
                 self.keeper.held = True
                 await self._freeze()
@@ -114,7 +114,7 @@ class SplitSource(HostSource):
             case Step.DRAIN:
                 await self.proxies.share_outputs()
                 self.prepared.sync()
-                if renamed := set((await self.keeper.ask_agent(SyncPart(), home.Expired)).misnamed) - self.misnamed:
+                if renamed := set((await self.keeper.ask_agent(SyncPart(), departure.Expired)).misnamed) - self.misnamed:
                     raise Changed(f"{min(renamed)} was renamed or replaced at home in the middle of the move", hint="try again")
                 self._knows = True
             case _:

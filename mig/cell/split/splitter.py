@@ -15,7 +15,7 @@ from mig.cell.split.source import PLAN, SplitSource
 from mig.cell.split.survey import Survey
 from mig.errors import CannotMove, MigError
 from mig.faults import Fault, reach
-from mig.messages import home
+from mig.messages import departure
 from mig.messages.split import AskPart, Part
 from mig.migration.machine import Outcome
 from mig.migration.runner import Result, Runner, as_error
@@ -51,8 +51,8 @@ class Splitter:
         await keeper.tell_agent(part)
 
     async def split(
-        self, order: home.Move, progress: Callable[[str], None], doubt: Callable[[str], None], started: Callable[[Runner], None]
-    ) -> home.Moved:
+        self, order: departure.Move, progress: Callable[[str], None], doubt: Callable[[str], None], started: Callable[[Runner], None]
+    ) -> departure.Moved:
         """Move the child that :meth:`describe` has inspected last, and return the outcome. ``started`` gets the runner of the move."""
         survey, self._survey = self._survey, None
         if survey is None or survey.pid != order.part:
@@ -75,7 +75,7 @@ class Splitter:
         if result.outcome is Outcome.ARRIVED and self._keeper.prepared.cell.is_dying():
             await asyncio.Future()  # the keeper cancels its tasks when it has reported the loss
 
-    async def _conclude(self, source: SplitSource, result: Result, name: str, began: float) -> home.Moved:
+    async def _conclude(self, source: SplitSource, result: Result, name: str, began: float) -> departure.Moved:
         has_arrived, node, to = result.outcome is Outcome.ARRIVED, self._keeper.node.name, source.dest.node.name
         try:
             await source.settled(result.outcome)
@@ -83,10 +83,10 @@ class Splitter:
             log.exception("the split of %s was not concluded", name)
             if has_arrived:
                 why = f"{name} was killed, because its reverse deputy could not be started on {node}: {explain_exception(e).message}"
-                return home.Moved(ok=False, error=MigError(why).to_wire())
+                return departure.Moved(ok=False, error=MigError(why).to_wire())
         finally:
             await source.close()
         if not has_arrived:
-            return home.Moved(ok=False, error=as_error(result, f"{name} could not be moved to {to}", node).to_wire())
+            return departure.Moved(ok=False, error=as_error(result, f"{name} could not be moved to {to}", node).to_wire())
         log.info("%s was split off to %s in %.2f s", name, to, time.monotonic() - began)
-        return home.Moved(ok=True, result={**result.times(), **source.moved()})
+        return departure.Moved(ok=True, result={**result.times(), **source.moved()})

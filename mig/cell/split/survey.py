@@ -17,7 +17,7 @@ from mig.inspect.cut import Cut, Route, Scene
 from mig.inspect.facts import gather
 from mig.inspect.snapshot import Member
 from mig.kernel import libc, procfs
-from mig.messages import home
+from mig.messages import departure
 from mig.messages.split import AskPart, Part
 from mig.migration import mapped_locks
 from mig.model import ProcessFacts, SharedFile
@@ -66,7 +66,7 @@ class Survey:
 
     async def look(self, planned: Collection[str] = ()) -> Cut:
         """Return what crosses the cut now."""
-        locks = (await self.keeper.ask_agent(home.AskLocks(), home.Locks)).locks
+        locks = (await self.keeper.ask_agent(departure.AskLocks(), departure.Locks)).locks
         scene = await asyncio.to_thread(self._scene, {lock.get("shown", lock["ino"]) for lock in locks})
         found = cut.plan(scene, planned)
         if scene.locked:

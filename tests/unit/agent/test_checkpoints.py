@@ -16,7 +16,7 @@ from mig.checkpoints import disk
 from mig.errors import MigError, MoveFailed
 from mig.inspect.facts import gather
 from mig.kernel import pidfd
-from mig.messages import home
+from mig.messages import departure
 from mig.messages.file_server import ListFiles, TrackFiles
 
 
@@ -64,7 +64,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         first = await begun(1)
         mark = asyncio.create_task(checkpoints.mark(guest, 1))
         await asyncio.sleep(0)
-        checkpoints.on_saved(home.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
+        checkpoints.on_saved(departure.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
         with pytest.raises(MigError):
             await first
         second = await begun(2)
@@ -72,7 +72,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         await mark
         assert not guest.told
         await checkpoints.mark(guest, 2)
-        assert isinstance(guest.told.pop(), home.Marked)
+        assert isinstance(guest.told.pop(), departure.Marked)
         checkpoints.on_keeper_lost()
         with pytest.raises(MigError):
             await second

@@ -20,13 +20,13 @@ from omdiscd.requests.control import Call, Caller, Control
 from mig import paths, wire
 from mig.channels.frames import Decoder, FrameError
 from mig.errors import BadInput
-from mig.messages import control
+from mig.messages import control, node_control
 from mig.messages.message import Message, fields
 from mig.trust import keys
 from tests.support.models.mutate import mutated
 
 KEY = bytes(range(32))
-REQUESTS = [k for k in vars(control).values() if isinstance(k, type) and issubclass(k, Message) and k.op]
+REQUESTS = [k for m in (control, node_control) for k in vars(m).values() if isinstance(k, type) and issubclass(k, Message) and k.op]
 WORDS = sorted({key for kind in REQUESTS for _, key, _ in fields(kind)})
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.floats() | st.text(max_size=20) | st.binary(max_size=20),

@@ -8,7 +8,22 @@ from typing import Any
 import pytest
 
 from mig import wire
-from mig.messages import cell, control, file_server, fileserver_queries, home, keeper_orders, migration, orders, pager, units, watch
+from mig.messages import (
+    cell,
+    cell_network,
+    cell_setup,
+    control,
+    departure,
+    file_server,
+    fileserver_queries,
+    home,
+    keeper_orders,
+    migration,
+    orders,
+    pager,
+    units,
+    watch,
+)
 from mig.messages.message import Message, read
 from mig.model import GuestState, NodeInfo, ProcessFacts
 
@@ -72,8 +87,9 @@ def test_each_message_between_keeper_and_home_is_listened_to() -> None:
     for by, kinds in heard.items():
         assert len({k.op for k in kinds}) == len(kinds), "one word has one meaning"
         assert {k.by for k in kinds} == {by}
-    answers = {a for k in vars(home).values() if isinstance(k, type) and issubclass(k, Message) for a in k.answered}
-    for k in vars(home).values():
+    every = [k for module in (home, cell_setup, cell_network, departure) for k in vars(module).values()]
+    answers = {a for k in every if isinstance(k, type) and issubclass(k, Message) for a in k.answered}
+    for k in every:
         if isinstance(k, type) and issubclass(k, Message) and k not in (Message, home.Hello, units.Cgroups):  # the last is only a field
             assert k in answers or k in heard[k.by], k
 

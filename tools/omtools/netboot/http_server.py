@@ -14,7 +14,7 @@ from typing import BinaryIO
 from omdiscd.requests.invitations import clock
 
 from mig.errors import BadInput, MigError
-from mig.messages.control import Invited
+from mig.messages.node_control import Invited
 from mig.tasks import wait_for
 from omtools.client import Client, Lost
 from omtools.netboot import access, boot_files, image, store
