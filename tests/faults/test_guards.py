@@ -87,6 +87,28 @@ def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Ex
     assert "its position in /etc/hostname" in r.stderr
 
 
+class WithSharedInput(Guarded):
+    """A step of a script that has read only the start of the script's input, and writes to no pipe but standard error."""
+
+    wrapper = ("sh", "-c", 'seq 100000 > "$PWD.in"; exec < "$PWD.in"; "$@" > /dev/null; exit $?', "sh")
+
+
+@pytest.mark.thorough
+def test_a_script_hears_that_its_input_has_lost_its_position(lab: LabUnderTest) -> None:
+    job = WithSharedInput(lab, "shared-input", "-N", "n2")
+    lab.wait_for(lambda: "log" in os.listdir(lab.path(HOME, job.directory)), "it has begun to read")
+    lab.cut(HOME)
+    lab.wait_for(job.taken_over, "its guard goes on with it")
+    lab.heal(HOME)
+    lab.wait_for(lambda: job.has_been(HOME, "guard", "taken over"), "home knows")
+    job.let_end_there()
+    r = lab.wait_for(lambda: job.result, "its caller hears of its end")
+    assert r.returncode == os.EX_IOERR and f"its position in {job.directory}.in" in r.stderr, r
+    assert lab.events(HOME, kind="guard", outcome="came home")[-1]["status"] == 0
+    lab.wait_for(lambda: not checkpoints(lab), "its checkpoints go")
+    lab.wait_for(lambda: not lab.ask(GUARD, "checkpoints")["checkpoints"], "its guard forgets it")
+
+
 @pytest.mark.long
 def test_a_guard_goes_on_when_home_is_shut_down(lab: LabUnderTest, expected: Expected) -> None:
     """At once; home does not start it again."""

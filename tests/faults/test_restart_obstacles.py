@@ -83,6 +83,27 @@ def test_a_mount_that_hangs_is_named(lab: LabUnderTest, dies: str) -> None:
     assert job.result() == "old\n"
 
 
+def test_omdiscd_names_a_working_directory_that_hangs(lab: LabUnderTest) -> None:
+    """It waits for the job's output file there, before the job has an agent again."""
+    lab.run(HOME, ["mkdir", top := "/var/tmp/hung-directory"], 1000, check=True)
+    job = Script(lab, "hung-directory/data", "step a; echo resumed > result; : > done", "-j", "n2")
+    job.at("a")
+    job.save()
+    agent = next(g["helper"] for g in lab.ask(HOME, "guests", all=True)["guests"] if g["pid"] == job.pid)
+    server = lab.spawn(HOME, ["/usr/bin/python3", "-Sc", HANGS], uid=0, cwd=top)
+    try:
+        lab.wait_for(lab.path(HOME, f"{top}/hangs").exists, "it is mounted")
+        lab.signal(HOME, agent, signal.SIGKILL)
+        why = f"the file system at {job.directory} does not answer"
+        lab.wait_for(lambda: any(why in c.get("waits", "") for c in lab.ask(HOME, "checkpoints")["checkpoints"]), "it is shown")
+        assert [e for e in lab.events(HOME, kind="recover", outcome="waits", pid=job.pid) if why in e["reason"]]
+    finally:
+        lab.run(HOME, ["umount", "-cl", job.directory], check=True)
+        lab.signal(HOME, server, signal.SIGKILL)
+    job.go("a")
+    assert job.result() == "resumed\n"
+
+
 def test_recover_adds_no_input_and_reports_output_that_it_cannot_write(lab: LabUnderTest) -> None:
     """The job's input had ended, and its last output fits into its pipe."""
     text = "echo $$ > pid; exec 3< input; step a; cat > result; echo output; : > done"
