@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
 from collections.abc import Callable, Iterable
@@ -17,7 +18,7 @@ class CellSocket:
 
     ``end`` is the peer of the guest's socket, whose link in /proc/PID/fd is ``key``. ``connection`` leads to the home agent. ``prefix``
     is the unread input from the previous cell's :meth:`rest`. ``pids`` returns the guest's PIDs on this node. For ``on_closed``,
-    ``on_lost`` and ``barrier``, see :class:`SocketEnd`.
+    ``on_lost`` and ``barrier``, see :class:`SocketEnd`. ``warn`` gets a warning for the user.
     """
 
     def __init__(
@@ -29,10 +30,11 @@ class CellSocket:
         pids: Callable[[], Iterable[int]],
         on_closed: Callable[[], None],
         on_lost: Callable[[Exception], None],
+        warn: Callable[[str], None],
         barrier: Barrier | None = None,
     ) -> None:
-        self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost, barrier=barrier)
-        self._connection, self._key, self._pids = connection, key, pids
+        self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost, on_reset=self._reset, barrier=barrier)
+        self._connection, self._key, self._pids, self._warn = connection, key, pids, warn
         self._unread = _unpack(prefix)
 
     def start(self) -> None:
@@ -40,6 +42,17 @@ class CellSocket:
         self._end.put_back(self._unread)
         self._end.attach(self._connection)
         self._unread = []
+
+    def _reset(self) -> None:
+        """Make the guest read ECONNRESET in place of EOF, as it does if our socket is closed with unread data."""
+        if (fd := find(self._pids(), self._key)) < 0:
+            return
+        with socket.socket(fileno=fd) as guests, contextlib.suppress(BlockingIOError):
+            try:
+                guests.send(b"\0", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            except BrokenPipeError:  # it has shut down that direction
+                what = "a service at home has closed its unix socket without reading all that it was sent"
+                self._warn(f"{what}; at home the job would have got an error (ECONNRESET), so check its results")
 
     async def drain(self) -> None:
         """Wait until the home agent has everything that the frozen guest has sent."""

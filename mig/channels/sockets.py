@@ -11,6 +11,7 @@ import contextlib
 import errno
 import fcntl
 import logging
+import os
 import select
 import socket
 import struct
@@ -23,7 +24,6 @@ from mig.channels.flow_control import Allowance
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.channels.link import Barrier, Link
 from mig.kernel import libc, procfs
-from mig.kernel.seqpacket import skip_reset
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ _REFUSED = {
     b"descriptor": "an open file (a descriptor) was sent on it, which cannot go to another machine",
     b"long": f"a message of more than {MESSAGE >> 20} MiB was sent on it",
 }
+_READ = b"read "
+"""The start of a BROKEN that says how many DATA frames of this link the departed peer has read; -1 if it has left any unread."""
 _GONE = (errno.EPIPE, errno.ECONNRESET, errno.ECONNREFUSED, errno.ENOTCONN)
 _SNDBUFFORCE = 32
 
@@ -51,6 +53,12 @@ def _is_at_end(s: socket.socket) -> bool:
     poll = select.poll()
     poll.register(s, select.POLLRDHUP)
     return bool(poll.poll(0)) and not int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
+
+
+def _is_hung_up(s: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(s, 0)
+    return bool(poll.poll(0))
 
 
 def _nothing(*_: object) -> None:
@@ -66,6 +74,7 @@ class SocketEnd:
     * ``on_closed()``: the connection has ended and is closed at this end.
     * ``on_lost(error)``: the link was lost before the connection had ended, or before its last data was confirmed.
     * ``on_refused(why)``: either end closed the connection because of what was sent.
+    * ``on_reset()``: the stream is about to be closed, and the other end's peer has not read all that ours has sent.
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
     """
@@ -78,6 +87,7 @@ class SocketEnd:
         on_closed: Callable[[], None] = _nothing,
         on_lost: Callable[[Exception], None] = _nothing,
         on_refused: Callable[[str], None] = _nothing,
+        on_reset: Callable[[], None] = _nothing,
         change: Callable[[bytes], bytes] = bytes,
         barrier: Barrier | None = None,
     ) -> None:
@@ -87,6 +97,7 @@ class SocketEnd:
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
+        self._on_reset = on_reset
         self._loop = asyncio.get_running_loop()
         self._link: Link | None = None
         self._barrier = barrier
@@ -95,7 +106,8 @@ class SocketEnd:
         self._credit, self._held, self._reading = 0, True, False
         self._local_eof = self._hung_up = False  # our socket's peer writes no more; it is gone altogether
         self._remote_eof = self._over = False  # the same for the other end's peer
-        self._has_sent = False  # data, on the present link
+        self._sent = self._received = 0  # DATA frames on the present link
+        self._has_left_unread = self._is_reset = False  # our socket's peer; the other end's peer
         self._part = bytearray()  # of a message that is not complete yet
         self._out: deque[bytes] = deque()
         self._flushed: list[asyncio.Future[None]] = []
@@ -106,7 +118,7 @@ class SocketEnd:
         """Connect to the other end through ``sock``. Undoes :meth:`hold`."""
         self.detach()
         self._part.clear()
-        self._credit, self._has_sent = 0, False
+        self._credit = self._sent = self._received = 0
         self._link = Link(sock, self._frame, self._lost)
         self._link.barrier = self._barrier
         self._link.start()
@@ -119,7 +131,7 @@ class SocketEnd:
                 self.end.setsockopt(socket.SOL_SOCKET, option, 0)
         if self._connected and self._hangup is None and not self._hung_up:
             self._hangup = HangupWatch(self.end.fileno(), self._has_hung_up)
-        if self._local_eof:
+        if self._local_eof and not self._hung_up:
             self._send(Kind.EOF)
         self.resume()
 
@@ -148,7 +160,7 @@ class SocketEnd:
     def _lost(self, e: Exception) -> None:
         self._held = True
         self._watch()
-        if not self._over and (self._has_sent or not self.closed):
+        if not self._over and (self._sent or not self.closed):
             self._on_lost(e)
 
     def _send(self, kind: Kind, payload: bytes = b"") -> None:
@@ -164,6 +176,7 @@ class SocketEnd:
                 if len(self._part) > MESSAGE:
                     raise FrameError(f"a message of more than {MESSAGE >> 20} MiB")
             case Kind.DATA:
+                self._received += 1
                 self._put(self._change(bytes(self._part) + frame.payload))
                 self._part.clear()
             case Kind.CREDIT:
@@ -173,6 +186,7 @@ class SocketEnd:
                 self._over = True
                 self.detach()
             case Kind.EOF | Kind.BROKEN:
+                self._is_reset |= frame.payload.startswith(_READ) and frame.payload != b"%s%d" % (_READ, self._sent)
                 self._remote_eof, self._over = True, self._over or frame.kind is Kind.BROKEN
                 self._flush()
             case Kind.STOP | Kind.FIN:
@@ -195,10 +209,13 @@ class SocketEnd:
         """Forward the result of one read; return False if no data is available or the stream has ended."""
         try:
             size = MAX_PAYLOAD if self._stream else MESSAGE
-            data, _, flags, _ = skip_reset(lambda: self.end.recvmsg(size, 0, socket.MSG_DONTWAIT))
+            data, _, flags, _ = self.end.recvmsg(size, 0, socket.MSG_DONTWAIT)
             ended = not data and _is_at_end(self.end)
         except BlockingIOError:
             return False
+        except ConnectionResetError:  # reported once, and on a seqpacket socket before the peer's last messages
+            self._has_left_unread = True
+            return True
         except OSError as e:
             if e.errno not in _GONE:
                 raise
@@ -215,10 +232,13 @@ class SocketEnd:
         if ended:
             self._local_eof = True
             self._watch()
-            self._send(Kind.EOF)
+            if self._held or not _is_hung_up(self.end):
+                self._send(Kind.EOF)
+            else:  # an EOF would reach the reader before a reset
+                self._end_all()
             return False
         self.passed += len(data)
-        self._has_sent = True
+        self._sent += 1
         self._credit -= len(data)  # below zero after take_all(): the next credit pays for it
         self._watch()
         for at in range(0, len(data) - MAX_PAYLOAD, MAX_PAYLOAD):
@@ -238,6 +258,10 @@ class SocketEnd:
     def _end_all(self, why: bytes = b"") -> None:
         """Forward the remaining data of our socket's departed peer, and close the connection at both ends."""
         self._take_all()
+        if self.closed:
+            return
+        if self._stream and not why:
+            why = b"%s%d" % (_READ, -1 if self._has_left_unread or self._out else self._received)
         self._send(Kind.BROKEN, why)
         self._close_end()
         self._on_closed()
@@ -270,7 +294,7 @@ class SocketEnd:
                     continue
                 if e.errno not in _GONE:
                     raise
-                n = len(data)  # nobody will ever read it: as good as written
+                n, self._has_left_unread = len(data), True  # nobody will ever read it: as good as written
                 self._over = self._over or e.errno == errno.ECONNREFUSED  # a datagram socket that is bound no more
             written += n
             if n < len(data):
@@ -292,6 +316,8 @@ class SocketEnd:
         self._loop.remove_writer(self.end)
         if self._over:
             self._send(Kind.BROKEN)
+            if self._is_reset:
+                self._on_reset()
             self._close_end()
             self._on_closed()
         elif self._remote_eof:
@@ -350,7 +376,7 @@ class SocketEnd:
     @property
     def is_unconfirmed(self) -> bool:
         """Whether data that was sent may still be on its way."""
-        return self._has_sent and not self._over and self._link is not None and self._link.open
+        return self._sent > 0 and not self._over and self._link is not None and self._link.open
 
     async def finished(self) -> None:
         """Wait until the service has everything that the exited guest has sent."""
@@ -388,8 +414,15 @@ class SocketEnd:
 
 def find(pids: Iterable[int], key: str) -> int:
     """Duplicate a descriptor of one of these processes whose link in /proc/PID/fd is ``key``; return -1 if there is none."""
-    for pid in pids:
-        for fd, d in procfs.descriptors(pid).items():
-            if d.target == key:
-                return libc.pidfd_getfd(pid, fd)
+    for pid, targets in procfs.targets(list(pids)).items():
+        for fd in (fd for fd, target in targets.items() if target == key):
+            try:
+                copy = libc.pidfd_getfd(pid, fd)
+            except OSError as e:
+                if e.errno not in (errno.ESRCH, errno.EBADF):
+                    raise
+                continue
+            if os.readlink(f"/proc/self/fd/{copy}") == key:  # a running process may have reused the number
+                return copy
+            os.close(copy)
     return -1

@@ -15,6 +15,7 @@ from typing import Any
 from mig.criu import images, layout
 
 SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
+_SEND_SHUTDOWN = 2
 
 
 def external(keys: Iterable[str]) -> list[str]:
@@ -32,6 +33,8 @@ def restore(img_dir: str, ends: Mapping[str, int]) -> None:
             fcntl.fcntl(fd, fcntl.F_SETFL, e.usk.flags)
             with socket.socket(fileno=fd) as s:
                 _set(s, e.usk.opts)
+                if e.usk.shutdown & _SEND_SHUTDOWN:  # the other direction must take the unread input first
+                    s.shutdown(socket.SHUT_WR)
                 s.detach()
 
 

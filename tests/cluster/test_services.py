@@ -195,6 +195,32 @@ def test_an_answer_ends_after_a_move_if_its_service_has_closed_before(lab: Any, 
         assert guest.end() == 0 and not guest.last_words()
 
 
+def test_a_request_that_the_service_has_not_read_does_not_end_like_an_empty_answer(lab: Any, service: Servant) -> None:
+    """The guest gets ECONNRESET as at home, or a warning if its socket can no longer be given that error."""
+    with servant(lab, cwd="/tmp/services") as guest:
+        service.do("global s; s = offers('drops')")
+        guest.move("n2")
+        guest.do("import socket\ndef hear():\n    try: return c.recv(9)\n    except ConnectionResetError: return 'reset'")
+        for sends, reads, heard in (("pass", 0, "reset"), ("pass", 9, b""), ("c.shutdown(socket.SHUT_WR)", 0, b"")):
+            guest.do(CONNECT.format(kind="STREAM", name="drops") + f"; c.send(b'question'); {sends}")
+            service.do(f"c, _ = s.accept(); c.recv(1, socket.MSG_PEEK); c.recv({reads}); c.send(b'start'); c.close()")
+            assert guest.ask("hear(), hear()") == (b"start", heard)
+        assert guest.end() == 0 and guest.last_words().count("without reading") == 1
+
+
+@pytest.mark.thorough
+def test_a_connection_stays_half_closed_in_a_move(lab: Any, service: Servant) -> None:
+    with servant(lab, cwd="/tmp/services") as guest:
+        service.do("global s; s = offers('half')")
+        guest.do("import socket; " + CONNECT.format(kind="STREAM", name="half") + "; c.shutdown(socket.SHUT_WR)")
+        service.do("global c; c, _ = s.accept()")
+        guest.move("n2")
+        with pytest.raises(AssertionError, match="BrokenPipeError"):
+            guest.ask("c.send(b'lost')")
+        service.do("c.send(b'answer')")
+        assert guest.ask("c.recv(9)") == b"answer"
+
+
 @pytest.mark.thorough
 def test_abstract_names_of_home_are_there(lab: Any, service: Servant, guest: Servant) -> None:
     service.do(r"s = offers('\0early\0'); lock = socket.socket(socket.AF_UNIX); lock.bind('\0lock')")

@@ -229,7 +229,8 @@ class Proxies:
             self.externals[:] = [other for other in self.externals if other.id != e.id]
             self._closing = [p for p in (*self._closing, proxy) if p.is_unconfirmed]
 
-        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, partial(self._on_lost, e), self.barrier)
+        lost = partial(self._on_lost, e)
+        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, lost, self.warnings.append, self.barrier)
         return proxy
 
     async def _finish_closing(self) -> None:

@@ -103,3 +103,22 @@ def test_what_was_sent_on_a_closed_connection_is_awaited(leave, fate: str) -> No
         home.close()
 
     asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
+
+
+def test_a_request_that_crosses_the_close_of_its_service_is_reset() -> None:
+    async def scenario() -> None:
+        (ours, home), (end, guests), (agents, service) = socket.socketpair(), socket.socketpair(), socket.socketpair()
+        key, proxies = os.readlink(f"/proc/self/fd/{guests.fileno()}"), Proxies([], "remote")
+        with guests:
+            guests.send(b"question")
+            guest = cast(Guest, SimpleNamespace(pids=lambda: [os.getpid()]))
+            proxies.adopt(External(1, "socket", key, "rw", type=socket.SOCK_STREAM), end, ours, guest)
+            service.close()
+            (at_home := SocketEnd(agents)).attach(home)
+            await until(lambda: not proxies.externals)
+            with pytest.raises(ConnectionResetError):
+                guests.recv(1)
+        proxies.close()
+        at_home.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
