@@ -83,12 +83,12 @@ class Freezer:
         """
         self._is_raised = True
         priority.group_high()
-        limit = timeouts.BETWEEN()
-        deadline = time.monotonic() + limit
+        limit, deadline = timeouts.BETWEEN(), 0.0
         with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
             while True:
                 was_frozen = self._renumbered and self.group.is_freeze_requested()
                 waiting = await short_writes.freeze(self.group)
+                deadline = deadline or time.monotonic() + limit  # the first freeze may have waited as long for home
                 self._wait_for_exiting()
                 self.calls = restart_syscalls.interrupted(waiting)
                 why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
