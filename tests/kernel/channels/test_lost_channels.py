@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 from types import SimpleNamespace
@@ -12,7 +13,7 @@ import pytest
 
 from mig.cell.guest import Guest
 from mig.cell.resources.proxies import Proxies
-from mig.channels.frames import Frame, Kind
+from mig.channels.frames import Frame, Kind, number
 from mig.channels.link import Link
 from mig.channels.sockets import SocketEnd
 from mig.model import External
@@ -105,20 +106,24 @@ def test_what_was_sent_on_a_closed_connection_is_awaited(leave, fate: str) -> No
     asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
 
 
-def test_a_request_that_crosses_the_close_of_its_service_is_reset() -> None:
+@pytest.mark.parametrize("has_crossed", [True, False])
+def test_a_request_that_crosses_the_close_of_its_service_is_reset(has_crossed: bool) -> None:
     async def scenario() -> None:
-        (ours, home), (end, guests), (agents, service) = socket.socketpair(), socket.socketpair(), socket.socketpair()
-        key, proxies = os.readlink(f"/proc/self/fd/{guests.fileno()}"), Proxies([], "remote")
+        def answer(frame: Frame) -> None:
+            if frame.kind is Kind.DATA:
+                home.send(Kind.BROKEN, b"read 0" if has_crossed else b"read 1")
+
+        (ours, theirs), (end, guests), proxies = socket.socketpair(), socket.socketpair(), Proxies([], "remote")
+        (home := Link(theirs, answer, lambda _: None)).start()
+        home.send(Kind.CREDIT, number(100))
         with guests:
-            guests.send(b"question")
-            guest = cast(Guest, SimpleNamespace(pids=lambda: [os.getpid()]))
+            key, guest = os.readlink(f"/proc/self/fd/{guests.fileno()}"), cast(Guest, SimpleNamespace(pids=lambda: [os.getpid()]))
             proxies.adopt(External(1, "socket", key, "rw", type=socket.SOCK_STREAM), end, ours, guest)
-            service.close()
-            (at_home := SocketEnd(agents)).attach(home)
+            guests.send(b"question")
             await until(lambda: not proxies.externals)
-            with pytest.raises(ConnectionResetError):
-                guests.recv(1)
-        proxies.close()
-        at_home.close()
+            error = guests.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        home.close()
+        await until(lambda: ours.fileno() < 0)
+        assert error == (errno.ECONNRESET if has_crossed else 0) and not proxies.take_losses("n2")
 
     asyncio.run(asyncio.wait_for(scenario(), PATIENCE))
