@@ -77,6 +77,8 @@ class Found(NamedTuple):
     """Access that the guest had only through an inherited descriptor or working directory: ``CLOSED`` to reach the file, ``GRANTED`` to
     write it.
     """
+    handle: bytes = b""
+    """See :attr:`New.handle`."""
 
 
 class Old(NamedTuple):
@@ -106,6 +108,8 @@ class New(NamedTuple):
 
     slot: int
     key: Key
+    handle: bytes = b""
+    """The file handle, whose generation number tells files with the same key apart; empty if unknown (:func:`.files.handle`)."""
 
 
 class Link(NamedTuple):

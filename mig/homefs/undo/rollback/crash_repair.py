@@ -21,6 +21,7 @@ from mig.homefs.undo.rollback import progress, rights, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.doubts import Doubt
 from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, has_result, path_of, without_failed
+from mig.homefs.undo.rollback.inode_reuse import InodeReuse
 from mig.homefs.undo.writer import write_ordering
 from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_intact, numbers_in, read_seen, read_sums, remove_generation
 
@@ -141,13 +142,17 @@ class _Repair:
     # -- names ---------------------------------------------------------------------------------------------------------------------------
 
     def _complete_last_creation(self) -> None:
-        """Append the missing :class:`r.New` or :class:`r.Failed` record if the last namespace change is a creation without a result."""
+        """Append the missing :class:`r.New` or :class:`r.Failed` record if the last namespace change is a creation without a result.
+
+        The file of that name may also be an older one whose removal has not reached the disk; :meth:`_done` finds that out.
+        """
         steps = [(step, g, n) for g, n, step in self._steps(self._history()) if isinstance(step.record, r.NAMES)]
         if not steps:
             return
         step, g, n = steps[-1]
         if isinstance(step.record, r.Make) and not has_result(g.records[n:]) and (st := _look(path_of(step.place, step.name))) is not None:
-            g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if st.st_ctime_ns < self._unsettled.stop else r.Failed())
+            is_made = st.st_ctime_ns < self._unsettled.stop and stat.S_ISDIR(st.st_mode) == step.record.is_directory
+            g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if is_made else r.Failed())
             g.records = without_failed(g.records)
 
     def _steps(self, history: History) -> Iterator[tuple[_Torn, int, Step]]:
@@ -163,15 +168,17 @@ class _Repair:
         If no number fits, others have changed names; all steps count, and the conflict check reports it.  If power failed during a
         rollback, one step may be half undone, and is counted so that it is undone again.
         """
-        wrong = {name for name in history.names if not self._is_right(history, name)}
+        reuse = InodeReuse(history.steps)
+        wrong = {name for name in history.names if not self._is_right(history, reuse, name)}
         steps, best, fewest = len(history.steps), len(history.steps), len(wrong)
         for n in range(steps, 0, -1):
             if not wrong:
                 return n
             step = history.steps[n - 1]
             history.revert(step)
+            reuse.revert(step)
             changed = history.names if step.moved or step.replaced else {name for name, _ in step.named}
-            wrong = (wrong - set(changed)) | {name for name in changed if not self._is_right(history, name)}
+            wrong = (wrong - set(changed)) | {name for name in changed if not self._is_right(history, reuse, name)}
             if len(wrong) < fewest:
                 best, fewest = n - 1, len(wrong)
         if not wrong or not self._begun:
@@ -180,11 +187,14 @@ class _Repair:
             raise r.Damaged("power has failed again while files were rolled back")
         return next((n for n in range(best, steps) if isinstance(history.steps[n].record, r.NAMES)), steps - 1) + 1
 
-    def _is_right(self, history: History, name: Name) -> bool:
+    def _is_right(self, history: History, reuse: InodeReuse, name: Name) -> bool:
         key = history.names[name]
         if self._booted and volatile_dirs.is_volatile(path_of(*name)) and _key(*name) == NOTHING:
             return True
-        return not name[0].is_in(history.root) or _key(*name) in (key, self._again.get(key, key))
+        if not name[0].is_in(history.root):
+            return True
+        now = _key(*name)
+        return now in (key, self._again.get(key, key)) and (now == NOTHING or not reuse.is_predecessor(key, _handle(*name)))
 
     def _cut(self, history: History, done: int) -> None:
         """Remove the steps after the first ``done`` from the log, and correct the paths of files that were logged later."""
@@ -203,7 +213,7 @@ class _Repair:
                         continue
                     case r.Make() | r.Link() | r.Remove() | r.Rename() if missing:
                         continue
-                    case r.Found(slot=slot, key=key) if key in never and key not in names:
+                    case r.Found(slot=slot, key=key) if key in never:
                         nobody.add((g.number, slot))
                         continue
                     case r.Old(slot=slot) if (g.number, slot) in nobody:
@@ -310,3 +320,14 @@ def _key(place: Directory, name: bytes) -> Key:
     """Return the key of the file ``name`` in ``place``, or NOTHING."""
     st = _look(path_of(place, name))
     return NOTHING if st is None else (st.st_dev, st.st_ino)
+
+
+def _handle(place: Directory, name: bytes) -> bytes:
+    try:
+        fd = rights.reading(lambda: os.open(path_of(place, name), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+    except (FileNotFoundError, NotADirectoryError):
+        return b""
+    try:
+        return files.handle(fd)
+    finally:
+        os.close(fd)

@@ -242,7 +242,7 @@ class UndoLog:
                 path, xattrs, slot = self._path(st, fd, known_as, is_read_only=is_read_only), files.xattrs(fd), noting.slot()
                 found = r.Found(
                     slot, key, st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns, st.st_nlink,
-                    path, xattrs, self._held(path, fd, writes=writes),
+                    path, xattrs, self._held(path, fd, writes=writes), self._handle(key, fd),
                 )  # fmt: skip
                 seen = Seen(0, st.st_ctime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
                 file = self._file(noting, key, slot, seen, st.st_size if stat.S_ISREG(st.st_mode) else 0, r.xattr_digest(xattrs))
@@ -261,6 +261,9 @@ class UndoLog:
             kind = openers.filesystem(fd)
             self._remote[key[0]] = kind in REMOTE if kind in REMOTE or kind in openers.OWN or os.fstatvfs(fd).f_blocks else None
         return self._remote[key[0]]
+
+    def _handle(self, key: Key, fd: int) -> bytes:
+        return b"" if self._remote[key[0]] else files.handle(fd)
 
     def _held(self, path: bytes, fd: int, *, writes: bool) -> int:
         """Compute :attr:`r.Found.held` for a file.  The calling thread must have the guest's credentials."""
@@ -437,7 +440,7 @@ class UndoLog:
                 seen = Seen(0, max(time.time_ns(), st.st_ctime_ns), st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
                 self._is_remote(key, fd)
                 file = self._file(noting, key, slot, seen, 0, 0, new=True)
-                noting.append(r.New(slot, key))
+                noting.append(r.New(slot, key, self._handle(key, fd)))
                 self.files[key] = file
                 if stat.S_ISREG(st.st_mode):
                     self.writers.watch(file, fd, shared=False)
