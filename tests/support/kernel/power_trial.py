@@ -138,7 +138,7 @@ def trial(seed: int, room: str) -> str:
             wrong = [str(e)]
         if again and wrong:
             return ""  # it may be refused then, but must not be wrong
-        if any(line.endswith(("could not be logged: Invalid cross-device link", "the undo log is on another disk")) for line in wrong):
+        if any(line.endswith(("whose name is deleted, on another disk", "the undo log is on another disk")) for line in wrong):
             return ""  # a file that is open by a name that is gone, and has another one: the log cannot keep it from another disk
         now, was = picture(top), pictures[to]
         wrong += [f"{p!r} was {str(was.get(p))[:150]}, is {str(now.get(p))[:150]}" for p in was | now if was.get(p) != now.get(p)]
