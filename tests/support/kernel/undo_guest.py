@@ -24,7 +24,6 @@ class RequestingGuest:
         self._open: list[tuple[int, int]] = []  # node, handle
         self.did: list[str] = []
         self._top = self._resolve(top)
-        self._kept = set(self.mount.nodes.by_id)
 
     def _resolve(self, path: str) -> int:
         node = 1
@@ -53,14 +52,14 @@ class RequestingGuest:
             self.did.append(what.__name__)
         except OSError:
             pass
+        self._forget_removed()
 
-    def forget(self) -> None:
-        """The host evicts its unused inodes, so that home may reuse the numbers of those that were removed."""
+    def _forget_removed(self) -> None:
+        """As a host's kernel does, after which home may reuse their inode numbers."""
         nodes = self.mount.nodes
-        for number in nodes.by_id.keys() - self._kept - {node for node, _ in self._open}:
-            if stat.S_ISDIR(os.stat(nodes.get(number).fd).st_mode) and os.stat(nodes.get(number).fd).st_nlink:
-                continue  # it may be the parent of an open file
-            nodes.forget(number, nodes.by_id[number].lookups)
+        for number in nodes.by_id.keys() - {node for node, _ in self._open}:
+            if not os.stat((node := nodes.get(number)).fd).st_nlink:
+                nodes.forget(number, node.lookups)
 
     # -- where -------------------------------------------------------------------------------------------------------------------------
 

@@ -36,21 +36,15 @@ def guest(seed: int, top: str, log: str, marks: int, ready: int, go_on: int) -> 
     openers.block_signals()
     server, chance = HomeServer(bytes(32), top), random.Random(seed)
     g = RequestingGuest(server, chance)
-
-    def change() -> None:
-        g.change()
-        if seed % 3:
-            g.forget()
-
     for n in range(marks):
         for _ in range(chance.randrange(80)):
-            change()
+            g.change()
         os.write(ready, b"!")
         os.read(go_on, 1)
         server.mark(n, log)
         g.mount.undo_layer.switch(on=True)
     for _ in range(chance.randrange(400)):
-        change()
+        g.change()
     os.write(ready, b"!")
     signal.pause()
 
