@@ -52,6 +52,8 @@ class LabUnderTest:
         self.user = 0
         self.spawned: list[tuple[str, int]] = []
         self.sessions: list[Any] = []
+        self.undecided: set[str] = set()
+        """The nodes on which :meth:`kill_survivors` has left the agent of a dead deputy, which may still find a successor."""
         self._up = (str(nodes), *up)
         self._start()
 
@@ -286,10 +288,17 @@ class LabUnderTest:
             for pid in (successors := [pid for pid in pids if comm(pid) == "mig-deputy"]):
                 self.signal(node, int(pid), signal.SIGKILL)
             is_undecided = any(int(pid) in killed or not self.alive(node, int(pid)) for pid in pids)
+            self.undecided = self.undecided | {node} if is_undecided else self.undecided - {node}
             return not ((successors or is_undecided) and has_child_deputies())
 
         with contextlib.suppress(AssertionError):  # the socket of a killed agent stays while omdiscd is down
             until(are_gone, timeout=30)
+
+    def kill_late_survivors(self) -> None:
+        """Kill those that :meth:`kill_survivors` has missed, because their deputies appeared just after their root's was killed."""
+        for node in self.undecided:
+            if power.is_on(self.lab, self.lab.node(node)):
+                self.kill_survivors(node)
 
     def wait_for_ended_guests(self, node: str) -> None:
         """Wait until the node lists no guest whose deputy has exited: it shows one as running until its agent has cleaned up."""
@@ -328,6 +337,8 @@ class LabUnderTest:
         ready.wait(self.lab, self.lab.nodes)
         for n in self.lab.nodes:
             self.wait_for_ended_guests(n.name)
+        self.kill_late_survivors()
+        self.undecided = set()
         if broken:
             # what a short failure left may be noticed only now: a probe that was under way makes a living node suspect for a moment
             time.sleep(SETTLED)

@@ -187,6 +187,7 @@ def nothing_left(lab: LabUnderTest) -> None:
     """Wait until all of it has gone."""
 
     def is_clean() -> bool:
+        lab.kill_late_survivors()
         end_standby(lab)
         return not left(lab)
 
