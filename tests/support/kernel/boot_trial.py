@@ -29,18 +29,6 @@ from tests.support.kernel.undo_guest import CHANGES, RequestingGuest
 from tests.support.kernel.undo_picture import Picture, picture
 
 
-class MixingGuest(RequestingGuest):
-    """A guest that works in several trees."""
-
-    def __init__(self, server: HomeServer, chance: random.Random, tops: list[str]) -> None:
-        super().__init__(server, chance)
-        self._tops = [self._resolve(top) for top in tops]
-
-    def _directory(self) -> int:
-        self._top = self._chance.choice(self._tops) if self._tops[1:] else self._tops[0]
-        return super()._directory()
-
-
 def restorable(tops: list[str]) -> Picture:
     """Return the part of the trees' pictures that a checkpoint's copies cover."""
     out: Picture = {}
@@ -62,7 +50,7 @@ def job(seed: int, tops: list[str], kept: str) -> tuple[Picture, list[dict[str, 
     server, chance = HomeServer(bytes(32)), random.Random(seed)
     server.guest = Guest(0, 0, frozenset([0]))
     (recorder := Recorder(server)).track(TrackFiles(directory=kept, paths=[os.fsencode(tops[0])]))
-    g = MixingGuest(server, chance, tops)
+    g = RequestingGuest(server, chance, tops)
     for _ in range(chance.randrange(200)):
         g.change()
     saved = restorable(tops), [e.to_map() for e in recorder.manifest(kept)]

@@ -1,7 +1,7 @@
 """``python -m tests.support.kernel.power_trial FIRST COUNT``: home loses power while a guest changes its files; one trial for each seed.
 
 The disks are real file systems on :class:`WeakDisk`.  What is undone when power is back must be what was there at the last mark that the
-undo log calls safe.  With an odd seed the log is on another disk than the files.
+undo log calls safe.  With an odd seed the log is on another disk than the files, and with every third the files are on two disks.
 """
 
 from __future__ import annotations
@@ -29,15 +29,14 @@ MIB = 32
 
 
 @contextlib.contextmanager
-def written(files: str, chance: random.Random) -> Iterator[None]:
-    """Others have the disk written to at any moment."""
+def written(tops: list[str], chance: random.Random) -> Iterator[None]:
+    """Others have the disks written to at any moment."""
     over = threading.Event()
 
     def write() -> None:
-        fd = os.open(files, os.O_RDONLY)
         while not over.wait(chance.random() ** 3 * 0.1):
-            syscalls.syncfs(fd)
-        os.close(fd)
+            syscalls.syncfs(fd := os.open(chance.choice(tops), os.O_RDONLY))
+            os.close(fd)
 
     thread = threading.Thread(target=write)
     thread.start()
@@ -48,21 +47,26 @@ def written(files: str, chance: random.Random) -> Iterator[None]:
         thread.join()
 
 
-def until_power_fails(chance: random.Random, files: str, log: str, fail: Iterator[None]) -> list[Picture]:
+def picture_of(tops: list[str]) -> Picture:
+    return {b"%d/%s" % (n, path): file for n, top in enumerate(tops) for path, file in picture(top).items()}
+
+
+def until_power_fails(chance: random.Random, tops: list[str], log: str, fail: Iterator[None]) -> list[Picture]:
     """A guest works up to any moment; returns what was there at each mark."""
     (ready, its_ready), (its_go_on, go_on) = os.pipe(), os.pipe()
     pictures, marks, seed = list[Picture](), chance.randint(1, 3), chance.randrange(1 << 30)
     pid = os.fork()
     if not pid:
         try:
-            guest(seed, files, log, marks, its_ready, its_go_on)
+            root = os.path.commonpath(tops)
+            guest(seed, root, log, marks, its_ready, its_go_on, [top.removeprefix(root) for top in tops])
         finally:
             os._exit(1)
     try:
-        with written(files, random.Random(seed)):
+        with written(tops, random.Random(seed)):
             for n in range(marks):
                 assert os.read(ready, 1), "the server has ended"
-                pictures.append(picture(files))
+                pictures.append(picture_of(tops))
                 os.write(go_on, b"!")
                 while n == 0 and durable.noted(log) < 0:
                     time.sleep(0.001)
@@ -110,17 +114,18 @@ def fail_again(chance: random.Random, places: list[str], log: str) -> None:
 def trial(seed: int, room: str) -> str:
     """What went wrong.  ``room``: a directory in memory."""
     chance = random.Random(seed)
-    places = [f"{room}/files", f"{room}/log"][: 1 + seed % 2]
+    trees = [f"{room}/files", f"{room}/more"][: 1 + (seed % 3 == 2)]
+    places = trees + [f"{room}/log"] * (seed % 2)
     disks = [WeakDisk(f"{room}/image", where, f"{where}-disk") for where in places]
-    top, log = f"{places[0]}/top", f"{places[-1]}/undo"
-    os.mkdir(top)
-    os.mkdir(log)
+    tops, log = [f"{where}/top" for where in trees], f"{places[-1]}/undo"
+    for directory in (*tops, log):
+        os.mkdir(directory)
 
     def fail() -> Iterator[None]:
         lose_power(disks, places, chance)
         yield
 
-    pictures = until_power_fails(chance, top, log, fail())
+    pictures = until_power_fails(chance, tops, log, fail())
     for disk in disks:
         disk.close()
     again = chance.random() < 0.3
@@ -140,7 +145,7 @@ def trial(seed: int, room: str) -> str:
             return ""  # it may be refused then, but must not be wrong
         if any(line.endswith(("whose name is deleted, on another disk", "the undo log is on another disk")) for line in wrong):
             return ""  # a file that is open by a name that is gone, and has another one: the log cannot keep it from another disk
-        now, was = picture(top), pictures[to]
+        now, was = picture_of(tops), pictures[to]
         wrong += [f"{p!r} was {str(was.get(p))[:150]}, is {str(now.get(p))[:150]}" for p in was | now if was.get(p) != now.get(p)]
         return "\n".join(wrong[:5])
     finally:
@@ -156,7 +161,7 @@ def main() -> None:
     failed = 0
     try:
         libc.mount("tmpfs", room, "tmpfs", 0, "size=1g")
-        for name in ("files", "log"):
+        for name in ("files", "more", "log"):
             os.mkdir(f"{room}/{name}")
             os.mkdir(f"{room}/{name}-disk")
         with open(f"{room}/image", "wb") as f:

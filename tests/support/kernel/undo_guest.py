@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from mig.homefs import protocol as p
 from mig.homefs.mount import Mount
@@ -19,11 +19,12 @@ BLOCK = 1 << 14
 class RequestingGuest:
     """Its changes are drawn from ``chance``; one that home's kernel refuses is none."""
 
-    def __init__(self, server: HomeServer, chance: random.Random, top: str = "") -> None:
+    def __init__(self, server: HomeServer, chance: random.Random, tops: Sequence[str] = ("",)) -> None:
+        """``tops``: the trees in which it works."""
         self.mount, self._chance = Mount("test", server), chance
         self._open: list[tuple[int, int]] = []  # node, handle
         self.did: list[str] = []
-        self._top = self._resolve(top)
+        self._tops = [self._resolve(top) for top in tops]
 
     def _resolve(self, path: str) -> int:
         node = 1
@@ -64,7 +65,7 @@ class RequestingGuest:
     # -- where -------------------------------------------------------------------------------------------------------------------------
 
     def _directory(self) -> int:
-        node = self._top
+        node = self._chance.choice(self._tops) if self._tops[1:] else self._tops[0]
         for _ in range(self._chance.choice((0, 0, 1, 1, 2))):
             found = self._look(node, self._name())
             if found is None or not stat.S_ISDIR(found[1]):

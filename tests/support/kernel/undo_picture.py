@@ -16,10 +16,10 @@ def picture(top: str | bytes) -> Picture:
         for name in directories + files:
             path = os.path.join(directory, name)
             found[os.path.relpath(path, os.fsencode(top))] = os.lstat(path)
-    first: dict[int, bytes] = {}
+    first: dict[tuple[int, int], bytes] = {}
     for path in sorted(found):
-        first.setdefault(found[path].st_ino, path)
-    return {path: _of(os.path.join(os.fsencode(top), path), st, first[st.st_ino]) for path, st in found.items()}
+        first.setdefault((found[path].st_dev, found[path].st_ino), path)
+    return {path: _of(os.path.join(os.fsencode(top), path), st, first[st.st_dev, st.st_ino]) for path, st in found.items()}
 
 
 def _of(path: bytes, st: os.stat_result, same_as: bytes) -> tuple[object, ...]:

@@ -13,7 +13,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from unittest import mock
@@ -30,12 +30,12 @@ class BrokenOff(BaseException):
     """Stands for the end of a process."""
 
 
-def guest(seed: int, top: str, log: str, marks: int, ready: int, go_on: int) -> None:
-    """Runs until it is killed."""
+def guest(seed: int, top: str, log: str, marks: int, ready: int, go_on: int, trees: Sequence[str] = ("",)) -> None:
+    """Runs until it is killed, in the ``trees`` below ``top``."""
     libc.pdeathsig()
     openers.block_signals()
     server, chance = HomeServer(bytes(32), top), random.Random(seed)
-    g = RequestingGuest(server, chance)
+    g = RequestingGuest(server, chance, trees)
     for n in range(marks):
         for _ in range(chance.randrange(80)):
             g.change()

@@ -1,7 +1,7 @@
 """Repair an undo log after a power failure, so that it looks as if only the file server had been killed and can be rolled back as usual.
 
-The log may end in torn records, or in records whose changes never started.  The last logged namespace changes may be missing on disk;
-file systems keep their order.  The recorded state of the guest's files is some seconds old.  Later changes are attributed to the guest,
+The log may end in torn records, or in records whose changes never started.  The last logged namespace changes may be missing on disk
+(:mod:`.lost_steps`).  The recorded state of the guest's files is some seconds old.  Later changes are attributed to the guest,
 unless another process may have written to the file (:mod:`mig.homefs.undo.writer.other_writers`); such a file must have exactly the
 contents that the guest is known to have left.  A new mode or owner is the guest's only if it has recorded that it changes them.
 """
@@ -17,11 +17,10 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
-from mig.homefs.undo.rollback import progress, rights, volatile_dirs
-from mig.homefs.undo.rollback.dir_paths import Directory
+from mig.homefs.undo.rollback import progress, rights
 from mig.homefs.undo.rollback.doubts import Doubt
-from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, has_result, path_of, without_failed
-from mig.homefs.undo.rollback.inode_reuse import InodeReuse
+from mig.homefs.undo.rollback.history import NOTHING, History, Step, has_result, path_of, without_failed
+from mig.homefs.undo.rollback.lost_steps import LostSteps, look
 from mig.homefs.undo.writer import write_ordering
 from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_intact, numbers_in, read_seen, read_sums, remove_generation
 
@@ -114,10 +113,10 @@ class _Repair:
 
     def run(self, user: rights.User) -> None:
         with rights.acting_as(user):
-            self._complete_last_creation()
+            self._complete_last_change()
             history = self._history()
-            if (done := self._done(history)) < len(history.steps):
-                self._cut(history, done)
+            if lost := LostSteps(history, self._again if self._begun else None, booted=self._booted).find():
+                self._cut(history, lost)
             self._update_slots(self._history())
         for g in reversed(self._torn):  # so that the log is only shorter if power fails in between
             if g.slots[0] != GIVEN_UP:
@@ -141,19 +140,22 @@ class _Repair:
 
     # -- names ---------------------------------------------------------------------------------------------------------------------------
 
-    def _complete_last_creation(self) -> None:
-        """Append the missing :class:`r.New` or :class:`r.Failed` record if the last namespace change is a creation without a result.
+    def _complete_last_change(self) -> None:
+        """Append the result of the last namespace change if the log lacks it: for a creation, and for a rename that got ``EXDEV``.
 
-        The file of that name may also be an older one whose removal has not reached the disk; :meth:`_done` finds that out.
+        The file that a creation finds may also be an older one whose removal has not reached the disk; :class:`LostSteps` finds that out.
         """
         steps = [(step, g, n) for g, n, step in self._steps(self._history()) if isinstance(step.record, r.NAMES)]
         if not steps:
             return
         step, g, n = steps[-1]
-        if isinstance(step.record, r.Make) and not has_result(g.records[n:]) and (st := _look(path_of(step.place, step.name))) is not None:
+        if isinstance(step.record, r.Make) and not has_result(g.records[n:]) and (st := look(path_of(step.place, step.name))) is not None:
             is_made = st.st_ctime_ns < self._unsettled.stop and stat.S_ISDIR(st.st_mode) == step.record.is_directory
             g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if is_made else r.Failed())
-            g.records = without_failed(g.records)
+        elif isinstance(step.record, r.Rename) and step.into is not None and step.place.key and step.into.key:
+            if step.record.key[0] == step.place.key[0] != step.into.key[0]:  # btrfs can move a subvolume, which has its own number
+                g.records.append(r.Failed())
+        g.records = without_failed(g.records)
 
     def _steps(self, history: History) -> Iterator[tuple[_Torn, int, Step]]:
         """Yield each step with its generation and the index of its record."""
@@ -162,51 +164,16 @@ class _Repair:
             for n in range(len(g.records)):
                 yield g, n, next(steps)
 
-    def _done(self, history: History) -> int:
-        """Return how many steps reached the disk: the number after which all names match the file system.
-
-        If no number fits, others have changed names; all steps count, and the conflict check reports it.  If power failed during a
-        rollback, one step may be half undone, and is counted so that it is undone again.
-        """
-        reuse = InodeReuse(history.steps)
-        wrong = {name for name in history.names if not self._is_right(history, reuse, name)}
-        steps, best, fewest = len(history.steps), len(history.steps), len(wrong)
-        for n in range(steps, 0, -1):
-            if not wrong:
-                return n
-            step = history.steps[n - 1]
-            history.revert(step)
-            reuse.revert(step)
-            changed = history.names if step.moved or step.replaced else {name for name, _ in step.named}
-            wrong = (wrong - set(changed)) | {name for name in changed if not self._is_right(history, reuse, name)}
-            if len(wrong) < fewest:
-                best, fewest = n - 1, len(wrong)
-        if not wrong or not self._begun:
-            return steps if wrong else 0
-        if fewest > 1:
-            raise r.Damaged("power has failed again while files were rolled back")
-        return next((n for n in range(best, steps) if isinstance(history.steps[n].record, r.NAMES)), steps - 1) + 1
-
-    def _is_right(self, history: History, reuse: InodeReuse, name: Name) -> bool:
-        key = history.names[name]
-        if self._booted and volatile_dirs.is_volatile(path_of(*name)) and _key(*name) == NOTHING:
-            return True
-        if not name[0].is_in(history.root):
-            return True
-        now = _key(*name)
-        return now in (key, self._again.get(key, key)) and (now == NOTHING or not reuse.is_predecessor(key, _handle(*name)))
-
-    def _cut(self, history: History, done: int) -> None:
-        """Remove the steps after the first ``done`` from the log, and correct the paths of files that were logged later."""
+    def _cut(self, history: History, lost: set[int]) -> None:
+        """Remove the ``lost`` changes of names from the log, and correct the paths of files that were logged later."""
         names = {key: name for name, key in history.names.items() if key != NOTHING and name[1]}
-        steps, missing = enumerate(history.steps), False
+        steps = enumerate(history.steps)
         never, nobody = set[Key](), set[tuple[int, int]]()
         for g in self._torn:
             left = list[r.Record]()
             for record in g.records:
                 n, step = next(steps)
-                if isinstance(record, r.NAMES):
-                    missing = n >= done
+                missing = n in lost
                 match step.record:
                     case r.New(key=key) if missing:
                         never.add(key)
@@ -250,7 +217,7 @@ class _Repair:
         at_rest = set[Key]()
         for path in [path_of(*name) for name in history.names] + [place.path() for place in history.directories]:
             try:
-                st = _look(path)
+                st = look(path)
             except OSError:
                 continue  # the undo reports it
             if st is not None and (slot_of := slots.get(key := (st.st_dev, st.st_ino))):
@@ -307,27 +274,3 @@ def _left(g: _Torn, slot: int, done: int, links: int, mode: int, uid: int, gid: 
     at = slot * r.SLOT_SIZE
     g.slots.extend(bytes(max(0, at + r.SLOT_SIZE - len(g.slots))))
     r.SLOT.pack_into(g.slots, at, 0, done, links, mode, uid, gid, r.Seen.at(g.slots, slot).others)
-
-
-def _look(path: bytes) -> os.stat_result | None:
-    try:
-        return rights.reading(lambda: os.lstat(path))
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-
-
-def _key(place: Directory, name: bytes) -> Key:
-    """Return the key of the file ``name`` in ``place``, or NOTHING."""
-    st = _look(path_of(place, name))
-    return NOTHING if st is None else (st.st_dev, st.st_ino)
-
-
-def _handle(place: Directory, name: bytes) -> bytes:
-    try:
-        fd = rights.reading(lambda: os.open(path_of(place, name), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
-    except (FileNotFoundError, NotADirectoryError):
-        return b""
-    try:
-        return files.handle(fd)
-    finally:
-        os.close(fd)

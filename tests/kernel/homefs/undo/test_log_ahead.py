@@ -1,4 +1,4 @@
-"""Power fails while the undo log is ahead of the files' disk, where an old file still has a name or inode number that the guest reused."""
+"""Power fails while the undo log is ahead of the disk that has the guest's files."""
 
 from __future__ import annotations
 
@@ -27,14 +27,16 @@ __all__ = ["log_directory"]
 
 
 class Scene:
-    """A guest with a mark, whose files are on an ext4 of their own."""
+    """A guest with a mark.  It works in ``top``, on the ext4 of ``image``; ``../../other`` is on a disk that loses nothing."""
 
     def __init__(self, home: Home, image: Path, log: str) -> None:
-        self.home, self.image, self.log, self.top = home, image, log, Path(home.here, "top")
+        self.home, self.image, self.log = home, image, log
+        self.top, self.other = Path(home.here, "disk/top"), Path(home.here, "other")
         (self.top / "dir").mkdir(parents=True)
         (self.top / "dir/result").write_text("old result")
         (self.top / "file").write_text("old contents")
-        self.before = picture(str(self.top))
+        self.other.mkdir()
+        self.before = picture(str(self.top)), picture(str(self.other))
         self.mark(1)
         self.host = home.host()
 
@@ -42,7 +44,7 @@ class Scene:
         assert self.home.ask("mark", number=number, directory=self.log) == {"op": "marked"}
 
     def run(self, code: str) -> None:
-        self.host.run(f"os.chdir('top'); {code}")
+        self.host.run(f"os.chdir('disk/top'); {code}")
 
     def flush_for_the_last_time(self) -> None:
         fd = os.open(self.top, os.O_RDONLY)
@@ -52,58 +54,56 @@ class Scene:
 
     def remove(self, name: str) -> None:
         """The guest removes it, and its inode numbers become free."""
-        path = self.top / name
-        free = os.statvfs(self.top).f_ffree + 1 + len(list(path.glob("*")))
+        free = os.statvfs(self.top).f_ffree + 1 + len(list((self.top / name).glob("*")))
         self.run(f"subprocess.run(['rm', '-r', {name!r}], check=True)")
         until(lambda: os.statvfs(self.top).f_ffree == free, "the file server has closed it")
 
-    def power_fails(self, *, loses_last_record: bool = False) -> None:
+    def power_fails(self, *, loses_result: bool = False) -> None:
+        """``loses_result``: the log lacks the record that follows its last change."""
         self.home.proc.kill()
         self.home.proc.wait()
-        if loses_last_record:
+        if loses_result:
             log = Path(self.log, "1", "log")
-            *_, (make, end), (new, _) = r.whole(log.read_bytes())
-            assert (type(make), type(new)) == (r.Make, r.New)
+            *_, (_, end), (result, _) = r.whole(log.read_bytes())
+            assert isinstance(result, r.New | r.Failed)
             os.truncate(log, end)
             for tail in log.parent.glob("tail-*"):
                 tail.unlink()
             with log.with_name("seen").open("r+b") as seen:
                 seen.seek(r.SETTLED_AT)
                 seen.write(r.SETTLED.pack(0, 0))
-        subprocess.run(["umount", "--lazy", self.home.here], check=True)
-        mount(f"{self.image}-left", self.home.here)
+        subprocess.run(["umount", "--lazy", self.top.parent], check=True)
+        mount(f"{self.image}-left", str(self.top.parent))
 
     def is_rolled_back(self) -> None:
         assert (repair(self.log, 1, time.time_ns()) or undo(self.log, 1).conflicts) == []
-        assert picture(str(self.top)) == self.before
+        assert (picture(str(self.top)), picture(str(self.other))) == self.before
 
 
 @pytest.fixture
 def s(tmp_path: Path, log_directory: str) -> Iterator[Scene]:
-    image, here = tmp_path / "image", tmp_path / "files"
-    here.mkdir()
+    image, disk = tmp_path / "image", tmp_path / "disk"
+    disk.mkdir()
     image.touch()
     os.truncate(image, 16 << 20)
     subprocess.run(["mkfs.ext4", "-q", "-b", "4096", image], check=True)
-    with private_mounts():
-        mount(str(image), str(here))
-        with contextlib.ExitStack() as held:
-            held.callback(subprocess.run, ["umount", here], check=True)
-            held.callback((home := Home(here=str(here))).end)
-            home.log = Path(shutil.copy(home.log, tmp_path))
-            yield Scene(home, image, log_directory)
+    with private_mounts(), contextlib.ExitStack() as held:
+        mount(str(image), str(disk))
+        held.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
+        held.callback((home := Home(here=str(tmp_path))).end)
+        yield Scene(home, image, log_directory)
 
 
-@pytest.mark.parametrize("loses_last_record", [False, True])
-@pytest.mark.parametrize("make", ["os.mkdir(%r)", "os.mknod(%r)"])
+@pytest.mark.parametrize("loses_result", [False, True])
+@pytest.mark.parametrize("make", ["mkdir", "mknod"])
 @pytest.mark.parametrize("name", ["dir", "file"])
-def test_a_name_that_was_made_again(s: Scene, name: str, make: str, loses_last_record: bool) -> None:
+def test_a_name_that_was_made_again_with_the_same_inode_number(s: Scene, name: str, make: str, loses_result: bool) -> None:
     inode = (s.top / name).stat().st_ino
     s.flush_for_the_last_time()
     s.remove(name)
-    s.run(make % name)
+    s.run(f"os.{make}({name!r})")
     assert (s.top / name).stat().st_ino == inode
-    s.power_fails(loses_last_record=loses_last_record)
+    s.power_fails(loses_result=loses_result)
     s.is_rolled_back()
 
 
@@ -111,11 +111,11 @@ def test_the_guests_own_file_is_not_taken_for_its_last_mkdir(s: Scene) -> None:
     s.run("os.mknod('new')")
     s.flush_for_the_last_time()
     s.run("os.unlink('new'); os.mkdir('new')")
-    s.power_fails(loses_last_record=True)
+    s.power_fails(loses_result=True)
     s.is_rolled_back()
 
 
-def test_old_contents_of_a_file_that_never_was_do_not_go_into_the_one_with_its_inode(s: Scene) -> None:
+def test_old_contents_of_a_file_that_never_was_do_not_go_into_the_one_with_its_inode_number(s: Scene) -> None:
     inode = (s.top / "file").stat().st_ino
     s.flush_for_the_last_time()
     s.remove("file")
@@ -124,4 +124,19 @@ def test_old_contents_of_a_file_that_never_was_do_not_go_into_the_one_with_its_i
     s.mark(2)
     s.run("open('new', 'r+').write('overwritten')")
     s.power_fails()
+    s.is_rolled_back()
+
+
+def test_another_disk_has_later_changes(s: Scene) -> None:
+    s.run("os.mkdir('first')")
+    s.flush_for_the_last_time()
+    s.run("os.rename('file', 'first/file'); os.mkdir('../../other/later')")
+    s.power_fails()
+    s.is_rolled_back()
+
+
+def test_the_last_change_is_a_rename_from_another_disk(s: Scene) -> None:
+    s.flush_for_the_last_time()
+    s.run("os.mkdir('a'); os.mkdir('../../other/b'); assert fails(os.rename, '../../other/b', 'b') == 'EXDEV'")
+    s.power_fails(loses_result=True)
     s.is_rolled_back()
