@@ -65,6 +65,8 @@ class LostSteps:
             self._history.revert(step)
             self._reuse.revert(step)
             changed = names if step.moved or step.replaced else {name for name, _ in step.named}
+            if step.made is not None:  # other links of the older file that was taken for its result
+                changed = changed | {name for name in wrong if self._history.names[name] == step.made}
             wrong = (wrong - changed) | {name for name in changed if not self._is_right(name)}
             if len(wrong) < fewest:
                 best, fewest = n - 1, len(wrong)

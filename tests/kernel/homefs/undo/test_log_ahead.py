@@ -115,6 +115,14 @@ def test_the_guests_own_file_is_not_taken_for_its_last_mkdir(s: Scene) -> None:
     s.is_rolled_back()
 
 
+def test_a_hard_link_is_not_taken_for_the_last_new_file(s: Scene) -> None:
+    s.run("os.link('file', 'link')")
+    s.flush_for_the_last_time()
+    s.run("os.rename('link', 'renamed'); os.mknod('link')")
+    s.power_fails(loses_result=True)
+    s.is_rolled_back()
+
+
 def test_old_contents_of_a_file_that_never_was_do_not_go_into_the_one_with_its_inode_number(s: Scene) -> None:
     inode = (s.top / "file").stat().st_ino
     s.flush_for_the_last_time()
