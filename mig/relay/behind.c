@@ -30,7 +30,6 @@ enum { WANTS_LINKED = 8192, EXPECTS_STAT = 32768, WANTS_WIDE_WINDOW = 512 };
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
 
 enum { HANDLES = 256, NODES = 4096 };
-enum { QUEUED_WRITE = 256 << 10 }; /* a larger one is not copied into an empty queue */
 enum { SHARED_MS = 50 }; /* for so long after another request, the next one waits behind at most one chunk */
 #define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
 
@@ -120,7 +119,7 @@ static ssize_t defer_write(struct conn *c, const struct fuse_in_header *in, cons
 		return -1;
 	new_file_written(in->nodeid, w->offset + w->size);
 	own_writes_written(in->nodeid, w, message + headers);
-	if (w->size > QUEUED_WRITE && !queue_size()) {
+	if (w->size > USUAL_WRITE && !queue_size()) {
 		queue_promise_sent(c, message, w->size + PARTIAL_BLOCKS);
 		return in->len;
 	}

@@ -11,6 +11,7 @@ enum { IS_ANSWERED = 8 };           /* see fuse_add_flag */
 enum { WINDOW = 1 << 20 };          /* the most disk space that unconfirmed writes may need */
 enum { WIDE_WINDOW = 4 << 20 };     /* likewise for a bulk writer (bulk_writes.c) */
 enum { MAX_WRITE = 1 << 20 };       /* the most data in one WRITE */
+enum { USUAL_WRITE = 256 << 10 };   /* a larger one needs the wide window, and is not copied into an empty queue */
 
 enum { PARTIAL_BLOCKS = 8192 }; /* the disk space that a write may need beyond its size */
 

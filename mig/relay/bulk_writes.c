@@ -3,14 +3,14 @@
  * The usual window holds less than two of the kernel's largest writes, so guest, link and home would take turns. A write that does not fit
  * asks for the wide one, for which home reserves more space. While that is full, the device is not read, so the link never runs empty.
  *
- * A program at home that opens the file waits for the window, but only for a few seconds. So the window is wide only for WIDE_MS after a
+ * A program at home that opens the file waits for the window, and should not wait long. So the window is wide only for WIDE_MS after a
  * write has shown that the link and home's disk can take it within DRAIN_MS.
  */
 #include "relay.h"
 #include "behind.h"
 #include <fcntl.h>
 
-enum { USUAL_WRITE = 256 << 10, WIDE_MS = 1000, DRAIN_MS = 1000 };
+enum { WIDE_MS = 1000, DRAIN_MS = 1000 };
 
 /* The write that has asked last. Its reply confirms all that was promised before. */
 static struct {
