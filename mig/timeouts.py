@@ -261,8 +261,10 @@ HOLDINGS = WhileFrozen(5.0)
 """Timeout for the file server to list the files that the frozen original has open."""
 DROPPED = Silence(5.0)
 """How long a program at home waits for a host to invalidate its cached copy of a file. After that the program continues, and the guest
-may read stale contents until its host is reachable again.
+may read stale contents until its host is reachable again. It restarts while writes arrive that the guest has seen succeed.
 """
+LATE_WRITES = Work(120.0)
+"""How long such a program waits at most. The writes may be those to another file, or depend on that program."""
 NOTICED = Silence(2.0)
 """How long replies are held back at least until the host has applied pending invalidations. They are sent when its caches have timed out
 too, because the invalidations may wait for these very replies.

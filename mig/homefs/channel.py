@@ -77,8 +77,11 @@ class Channel:
         self._thread = 0
         self._has_postponed = False  # change events, which are processed while the host handles our replies
 
-    def run(self) -> None:
-        """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message."""
+    def run(self, on_partial: Callable[[memoryview], None]) -> None:
+        """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message.
+
+        ``on_partial`` gets what has arrived of a request that is still incomplete.
+        """
         libc.unshare(libc.CLONE_FS)  # an umask of our own
         credentials, request = Credentials(self._groups, self._guest), Request()
         buffer = p.lazy_buffer(2 * p.MAX_MESSAGE)
@@ -92,6 +95,7 @@ class Channel:
                 if not p.IN_HEADER.size <= length <= p.MAX_MESSAGE:
                     raise OSError(errno.EPROTO, f"a message of {length} bytes")
                 if have - pos < length:
+                    on_partial(buffer[pos:have])
                     break
                 if op in _MAY_WAIT and _may_wait(buffer[pos:have], length, op):
                     later.append(buffer[pos : pos + length])

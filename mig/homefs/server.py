@@ -26,6 +26,7 @@ from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import EXECUTES, AskCaller, check_stale_mapping, default_answer
 from mig.homefs.channel import Channel
 from mig.homefs.coherence import barrier, invalidate
+from mig.homefs.coherence.blocked_opens import BlockedOpens
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -130,10 +131,9 @@ class HomeServer:
         self.unwritten = WritebackErrors(listener.unwritten)
         known_as, warn = self.number_owners.known_as, partial(listener.warn, unreliable=False)
         programs = RunningPrograms(lambda key, then: ask_caller(EXECUTES, 0, known_as(key)[1], then), listener.warn)
-        self.sharing = SharingTracker(
-            self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened, programs,
-            lambda key, path: check_stale_mapping(ask_caller, warn, known_as(key)[1], path), warn,
-        )  # fmt: skip
+        blocked = BlockedOpens(listener, lambda key, path: check_stale_mapping(ask_caller, warn, known_as(key)[1], path))
+        copies = self.access_log.is_copied_by
+        self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, copies, listener.opened, programs, blocked, warn)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 
@@ -213,7 +213,7 @@ class HomeServer:
             try:
                 s.sendall(p.ACCEPTED)
                 if kind == p.REQUESTS:
-                    Channel(s, self.groups, MountRights(self, mount, source), mount).run()
+                    Channel(s, self.groups, MountRights(self, mount, source), mount).run(self.sharing.blocked.receives)
                 else:
                     mount.invalidator.run(s)
             except (OSError, EOFError) as e:

@@ -25,6 +25,7 @@ from functools import partial
 
 from mig.homefs import threads
 from mig.homefs.coherence import installed
+from mig.homefs.coherence.blocked_opens import BlockedOpen, BlockedOpens
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.event_thread import EventThread
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
@@ -62,15 +63,16 @@ class SharingTracker:
 
     def __init__(
         self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None],
-        programs: RunningPrograms, on_timeout: Callable[[Key, str], None], warn: Callable[[str], None],
+        programs: RunningPrograms, blocked: BlockedOpens, warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         """Start the event thread, which also polls ``changes``.
 
         ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
-        invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`. ``on_timeout`` gets the inode and path of a
-        file whose mappings a silent host has not invalidated. ``warn`` tells the user of an event that could not be handled.
+        invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
+        ``warn`` tells the user of an event that could not be handled.
         """
         self._revoke, self._changes, self._opened, self._programs = revoke, changes, opened, programs
+        self.blocked = blocked
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
@@ -83,7 +85,7 @@ class SharingTracker:
             self._events = openers.Openers(denies=True)
         except OSError as e:
             log.warning("files that the guest writes are not cached, because opens by other processes cannot be watched: %s", e)
-        self._thread = EventThread(self._events, changes, self._on_event, self._on_lease_break, on_timeout, warn)
+        self._thread = EventThread(self._events, changes, self._on_event, self._on_lease_break, warn)
 
     # -- for the guest ---------------------------------------------------------------------------------------------------------------
 
@@ -387,14 +389,20 @@ class SharingTracker:
 
         self._scanner.schedule(use.key, found, after_s=SETTLE_S, among=reader)
 
-    def _drop(self, key: Key, go_on: Callable[[], None], path: str) -> None:
-        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout reports ``path``, if any."""
-        self._thread.limit(once := Once(go_on), (key, path) if path else None)
-        self._revoke(key, once)
+    def _drop(self, blocked: BlockedOpen, go_on: Callable[[], None]) -> None:
+        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home."""
+
+        def revoked() -> None:
+            self.blocked.remove(blocked)
+            once()
+
+        self.blocked.add(blocked)
+        self._thread.limit(once := Once(go_on), partial(self.blocked.time_out, blocked))
+        self._revoke(blocked.file.key, revoked)
 
     def _on_lease_break(self, fds: list[int], lost: bool) -> None:
         """Handle broken leases: processes at home are waiting to open these files for writing."""
-        waited_for: list[tuple[Key, Callable[[], None], str]] = []
+        waited_for: list[tuple[BlockedOpen, Callable[[], None]]] = []
         with self._lock:
             leased = {use.lease: use for use in self._uses.values() if use.lease >= 0}
             for fd in [fd for fd in leased if not openers.has_lease(fd)] if lost else fds:
@@ -407,7 +415,7 @@ class SharingTracker:
                         release = partial(_release_lease, os.dup(fd))  # a duplicate: the guest may close its own meanwhile
                     except OSError:  # EMFILE
                         release = partial(self._release_own_lease, use, fd)
-                    waited_for.append((use.key, release, path))
+                    waited_for.append((BlockedOpen(use, path, writes=True), release))
         for entry in waited_for:
             self._drop(*entry)
 
@@ -454,13 +462,13 @@ class SharingTracker:
             if writes and use.mappers:
                 self._opened(use.key, path, e.pid)
 
-        self._drop(use.key, allow, path if writes or use.mappers else "")
+        self._drop(BlockedOpen(use, path, writes), allow)
         if not writes and e.pid:  # 0: it is outside our PID namespace, where no scan finds it
             self._may_map(use, e.pid)
 
     def _on_program_write(self, events: openers.Openers, e: openers.Event, use: FileState, allow: Once) -> None:
         """Deny a writer's open of a program if the guest executes it."""
-        self._thread.limit(allow, None)
+        self._thread.limit(allow)
 
         def answered(is_running: bool) -> None:
             if is_running:

@@ -15,7 +15,6 @@ from functools import partial
 
 from mig import timeouts
 from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
-from mig.homefs.guest import Key
 from mig.homefs.threads import Once
 from mig.kernel import openers
 
@@ -36,16 +35,16 @@ _RETRY_S = 0.1
 class EventThread:
     """The running thread.  ``on_event`` also gets the callback that ends its event, and lets a blocked open proceed.
 
-    ``on_lease_break`` gets the result of ``openers.broken``, ``on_timeout`` the ``file`` of :meth:`limit`, and ``warn`` a user's warning.
+    ``on_lease_break`` gets the result of ``openers.broken``, and ``warn`` a user's warning.
     """
 
     def __init__(
         self, events: openers.Openers | None, changes: DirectoryWatcher, on_event: Callable[[openers.Openers, openers.Event, Once], None],
-        on_lease_break: Callable[[list[int], bool], None], on_timeout: Callable[[Key, str], None], warn: Callable[[str], None],
+        on_lease_break: Callable[[list[int], bool], None], warn: Callable[[str], None],
     ) -> None:  # fmt: skip
         self._events, self._changes, self._warn = events, changes, warn
-        self._on_event, self._on_lease_break, self._on_timeout = on_event, on_lease_break, on_timeout
-        self._waiting: list[tuple[float, Once, tuple[Key, str] | None]] = []  # opens at home, with monotonic deadlines
+        self._on_event, self._on_lease_break = on_event, on_lease_break
+        self._waiting: list[tuple[float, Once, Callable[[], bool]]] = []  # opens at home, with monotonic deadlines
         self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._signals, self._mount_table = openers.signals(), os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC)
         self._poll = select.poll()
@@ -57,9 +56,9 @@ class EventThread:
         self._thread = threading.Thread(target=self._run, name="sharing", daemon=True)
         self._thread.start()
 
-    def limit(self, go_on: Once, file: tuple[Key, str] | None) -> None:
-        """Have ``go_on`` unblock an open if the host stays silent.  ``file``: the inode and path to report then.  Only for this thread."""
-        self._waiting.append((time.monotonic() + timeouts.DROPPED(), go_on, file))
+    def limit(self, go_on: Once, time_out: Callable[[], bool] = lambda: True) -> None:
+        """Have ``go_on`` unblock an open after a timeout, unless ``time_out`` then returns False to restart it.  Only for this thread."""
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), go_on, time_out))
 
     def stop(self) -> None:
         """End the thread, and unblock all opens."""
@@ -112,14 +111,13 @@ class EventThread:
             self._changes.catch_up()
         if self._signals in ready:
             self._on_lease_break(*openers.broken(self._signals))
-        for until, go_on, file in self._waiting:
-            if until <= time.monotonic() and not go_on.made:
-                log.warning("a program at home opened a file although the guest's host did not answer: the guest may read stale data")
-                try:
-                    if file is not None:
-                        self._on_timeout(*file)
-                finally:
-                    go_on()
+        while self._waiting and self._waiting[0][0] <= time.monotonic():
+            _, go_on, time_out = self._waiting.pop(0)
+            proceeds = True
+            try:
+                proceeds = go_on.made or time_out()
+            finally:
+                go_on() if proceeds else self.limit(go_on, time_out)
 
     def _report(self, error: Exception) -> None:
         log.error("an event about the guest's files was not handled", exc_info=error)

@@ -22,6 +22,7 @@ from functools import partial, update_wrapper
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.coherence.blocked_opens import is_late_write
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.space_reserve import SpaceReserves, account_of
@@ -118,8 +119,16 @@ class WriteBehindLayer:
     # -- a full disk -------------------------------------------------------------------------------------------------------------------
 
     def _write(self, inner: Do, r: Request) -> bytes | int | Deferred:
-        if r.cache & p.IS_ANSWERED:
-            return self._complete(inner, r)
+        if not is_late_write(r.cache, r.body):
+            return self._write_or_fail(inner, r)
+        f = self._o.handles.file(p.U64.unpack_from(r.body)[0])
+        self._sharing.blocked.begin_write()
+        try:
+            return self._complete(inner, r) if r.cache & p.IS_ANSWERED else self._write_or_fail(inner, r)
+        finally:
+            self._sharing.blocked.end_write(f.key, f.flags)
+
+    def _write_or_fail(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = self._retry_if_full(inner, r)
         handle, _, size = p.READ_IN.unpack_from(r.body)[:3]
         if not isinstance(reply, bytes):

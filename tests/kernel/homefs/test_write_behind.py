@@ -33,7 +33,7 @@ HandleTable.write = write
 """
 _IMPATIENT = """
 from mig.homefs.coherence.contents import SharingTracker
-SharingTracker._drop = lambda self, key, go_on, path: (self._revoke(key, lambda: None), go_on())
+SharingTracker._drop = lambda self, blocked, go_on: (self._revoke(blocked.file.key, lambda: None), go_on())
 """
 """A change with which a program at home does not wait for the host, as after a long outage."""
 _FORGIVING = "from mig.homefs.coherence import file_state; file_state.LATELY_S = 0\n"
