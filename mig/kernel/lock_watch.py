@@ -48,33 +48,33 @@ class LockWatch:
         if not ranges:
             return
         try:
-            files = {fd: _file(*fd) for fd in self._paths}
+            files = {place: _file(*place) for place in self._paths}
             with _global_pid() as own:
                 for some in (ranges[at : at + _RANGES] for at in range(0, len(ranges), _RANGES)):
-                    condition = _condition(((files[fd], lock) for fd, lock in some), own)
+                    condition = _condition(((files[place], lock) for place, lock in some), own)
                     recorder = Recorder(_EVENT, condition, ["s_dev", "i_ino"], pages=_PAGES, keeps_first=True)
-                    self._recorders.append((recorder, {fd: files[fd] for fd, _ in some}))
+                    self._recorders.append((recorder, {place: files[place] for place, _ in some}))
         except OSError as e:
             what = f"its write lock on {self._paths[ranges[len(self._recorders) * _RANGES][0]]}"
             self.failure = f"its home cannot check that {what} stays exclusive during a move ({e}); run mosctl doctor there"
             log.warning("%s", self.failure)
 
-    def finish(self, fds: Iterable[Place] | None = None) -> list[str]:
-        """Stop watching these descriptors, or all. Return a message for each of whose locks another process has got a part, and for each
+    def finish(self, places: Iterable[Place] | None = None) -> list[str]:
+        """Stop watching these places, or all. Return a message for each of whose locks another process has got a part, and for each
         overflow of a buffer that may hide this.
         """
         overflows = [message for recorder, files in self._recorders if (message := self._read(recorder, files))]
-        ended = {fd: self._paths.pop(fd) for fd in list(self._paths if fds is None else fds) if fd in self._paths}
+        ended = {place: self._paths.pop(place) for place in list(self._paths if places is None else places) if place in self._paths}
         while self._recorders and not self._paths:
             self._recorders.pop()[0].close()
-        breached = [path for fd, path in ended.items() if fd in self._breached]
+        breached = [path for place, path in ended.items() if place in self._breached]
         return [f"another process got a part of its write lock on {path} during a move" for path in breached] + overflows
 
     def _read(self, recorder: Recorder, files: dict[Place, _File]) -> str:
         """Record the new breaches. Return a message if some may be missing, or else ""."""
         hits, is_overrun = recorder.take()
         for device, inode in {hit.values for hit in hits if hit.pid not in self._owners}:  # only their low 32 bits
-            self._breached.update(fd for fd, file in files.items() if not (file[0] ^ device | file[1] ^ inode) & 0xFFFFFFFF)
+            self._breached.update(place for place, file in files.items() if not (file[0] ^ device | file[1] ^ inode) & 0xFFFFFFFF)
         if not is_overrun or not (unsure := (files.keys() & self._paths.keys()) - self._breached):
             return ""
         what = self._paths[min(unsure)] + " or another file" * (len(unsure) > 1)
