@@ -32,7 +32,6 @@ from mig.cell.resources import databases
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.proxies import Proxies
-from mig.cell.resources.restored_mappings import RestoredMappings
 from mig.cell.resources.services import Services
 from mig.cell.resources.tracers import Tracers
 from mig.cell.restore import dropped_locks, file_offsets
@@ -90,7 +89,6 @@ class DestinationKeeper(KeeperBase):
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
-        self.restored_mappings = RestoredMappings()
         name = f"{self.facts.comm} ({self.row.pid})"
         self.older_home = None if request.children else OlderHome(name, has_checkpoints=bool(request.saves))
         self.buffers = ReceiveBuffers(lambda: self.guest.pids(), lambda text: self.network.warn(text), lambda: self.prepared.cell.init_pid)
@@ -320,9 +318,8 @@ class DestinationKeeper(KeeperBase):
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
-        if locks or images.locks(self.work / "img"):
-            self.restored_mappings.find(self.guest.pids())
-        dropped = dropped_locks.find(str(self.work / "img"), self.guest.pids, self.prepared.files.device if self.prepared.files else 0)
+        self.tracers.restored_mappings.find(self.guest.pids(), device := self.prepared.files.device if self.prepared.files else 0)
+        dropped = dropped_locks.find(str(self.work / "img"), self.guest.pids, device)
         signalled = self.guest.with_signals()
         inside = signalled or self.settings.inner or locks.inner or dropped or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()

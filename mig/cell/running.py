@@ -147,7 +147,7 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self._home_cgroups.sentinel.watch())
         self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
-        self._tasks.spawn(self.restored_mappings.run(self.guest.pids, self.guest.warnings.append))
+        self._tasks.spawn(self.tracers.restored_mappings.run(self.guest.pids, self.guest.warnings.append))
         self._tasks.spawn(lasting(self.buffers.run, 1.0))
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))

@@ -282,7 +282,11 @@ def test_programs_at_home_see_a_process_as_the_holder_of_its_record_lock(lab: An
         ("memfd", ["n2"], "description", "os.close(fd)", True),
         ("on tmpfs", ["n2", "home"], "flock", "os.close(fd)", True),
         ("on tmpfs", ["n2", "home"], "flock", "copy = os.dup(fd); os.close(fd); time.sleep(0.6); unmap(); os.close(copy)", False),
-        ("memfd", ["n2"], "flock", "fcntl.flock(fd, fcntl.LOCK_UN); time.sleep(0.6); os.close(fd)", False),
+        ("memfd", ["n2"], "flock", "fcntl.flock(fd, fcntl.LOCK_UN); os.close(fd)", False),
+        ("on tmpfs", ["n2", "home"], "", f"{HOLD['flock'].format('fd')}; os.close(fd)", True),
+        ("memfd", ["n2"], "", f"{HOLD['description'].format('fd')}; os.close(fd)", True),
+        ("on tmpfs", ["n2", "home"], "", "fcntl.lockf(fd, fcntl.LOCK_EX); os.close(fd)", False),
+        ("on tmpfs", ["n2", "home"], "", "fcntl.flock(named, fcntl.LOCK_EX); fcntl.flock(named, fcntl.LOCK_UN); os.close(fd)", False),
     ],
 )
 @pytest.mark.thorough
@@ -290,8 +294,11 @@ def test_so_does_such_a_lock_on_a_local_file(lab: Any, file: str, moves: list[st
     opens = FILES.get(file, "os.open(named.name, os.O_RDWR)")
     with servant(lab, 1000) as s:
         s.do(KEEP + f"import struct, time; named = tempfile.NamedTemporaryFile(dir='/dev/shm'); os.ftruncate(fd := {opens}, 4096)")
-        s.do(f"{HOLD[kind].format('fd')}; at = keep(os.dup(fd))\ndef unmap(): libc.munmap(ctypes.c_void_p(at), 1)")
+        s.do(f"{HOLD.get(kind, 'pass').format('fd')}; at = keep(os.dup(fd))\ndef unmap(): libc.munmap(ctypes.c_void_p(at), 1)")
         for to in moves:
             s.move(to)
-        s.do(f"{then}; time.sleep(1); named.close()")
+        s.do(f"{then}; time.sleep({0 if warns else 1})")
+        if warns:
+            lab.wait_for(lambda: [e for e in lab.events("n1", kind="error", pid=s.pid) if "would have kept" in e["reason"]], "the event")
+        s.do("named.close()")
         assert s.end() == 0 and ("its mapping would have kept" in s.last_words()) == warns

@@ -17,6 +17,7 @@ from mig.cell.resources.directory_locks import DirectoryLocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.pending_opens import PendingOpens
+from mig.cell.resources.restored_mappings import RestoredMappings
 from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
@@ -36,6 +37,7 @@ class Tracers:
         self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.size_limits = SizeLimits(self._calls.note_failure)
+        self.restored_mappings = RestoredMappings(self._calls.note_failure)
         self.opens = PendingOpens()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
@@ -116,7 +118,7 @@ class Tracers:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
-        always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits
+        always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
         for tracer in (*always, *optional, self.directory_locks):
             if tracer is not None:
                 tracer.close()
