@@ -20,6 +20,7 @@ from mig.guard.files.changes import Changes, FileInfo, Link
 from mig.guard.files.contents import digest
 from mig.guard.files.file_handles import HandleJournal
 from mig.guard.files.table import BLOCK
+from mig.guard.files.touched import Touches
 from mig.homefs.undo.rollback import rights
 from mig.homefs.undo.writer import durable
 from mig.kernel import syscalls
@@ -39,7 +40,7 @@ class ResultApplier:
     on demand.
     """
 
-    def __init__(self, root: str, changes: Changes, notes: str, apart: str) -> None:
+    def __init__(self, root: str, changes: Changes, notes: str, apart: str, touches: Touches) -> None:
         self.conflicts: list[str] = []
         """The conflicting paths, as the job knows them."""
         self._changes, self._apart = changes, os.fsencode(apart)
@@ -63,6 +64,8 @@ class ResultApplier:
                 mode, _, mtime = changes.things[number].was
                 if stat.S_ISDIR(mode) and number in self._fds and os.fstat(self._fds[number]).st_mtime_ns != mtime:
                     self._journal.add_shared(number)
+                elif stat.S_ISREG(mode) and number in self._fds and touches.may_hide_write(os.fstat(self._fds[number])):
+                    self._journal.add_touched(number)
             for n, path in enumerate(sorted(set(self._places.values())), 1):
                 self._journal.add_path(_PLACE + n, self._root + path)
             self._journal.sync()
@@ -81,11 +84,24 @@ class ResultApplier:
                     yield number, fd
 
     def compare_contents(self, at_home: Mapping[int, bytes], on_guard: Mapping[int, bytes]) -> None:
-        """Find, by their block digests, the changed files whose size and mtime may hide that.  Call before :meth:`put_names`."""
+        """Find the changed files whose size and mtime may hide that, by their block digests or ctime.  Call before :meth:`put_names`."""
         self._differing = {number for number, digests in at_home.items() if digests and digests != on_guard[number]}
         known = self._changes.checksums
         self._written_at_home = {number for number in self._differing & known.keys() if digest(at_home[number]) != known[number]}
         self._written_by_job = {number for number in on_guard.keys() & known.keys() if digest(on_guard[number]) != known[number]}
+        unsure = (self._differing & self._journal.touched) - known.keys()
+        self._written_at_home |= unsure
+        self._written_by_job |= unsure
+        deleted = {link.thing for link in self._changes.gone} - {link.thing for link in self._changes.new} - on_guard.keys()
+        self._written_at_home |= set(filter(self._is_rewritten, deleted & self._fds.keys()))
+
+    def _is_rewritten(self, number: int) -> bool:
+        """Return whether others have, or may have, changed the contents of a file at home."""
+        if number in self._changes.checksums and self._is_as_it_was(number, self._changes.things[number]):
+            with _Opened(self._fds[number], os.O_RDONLY) as fd:
+                if fd >= 0:
+                    return digest(local_copies.digests(fd, os.fstat(fd).st_size)) != self._changes.checksums[number]
+        return number in self._journal.touched
 
     def check_space(self, blocks: Iterable[tuple[int, int, int]]) -> None:
         """Check that ``blocks`` fit on home's disks (:func:`mig.guard.files.disk_space.check`).  Call before :meth:`put_names`."""
@@ -189,7 +205,7 @@ class ResultApplier:
         if number in self._journal.changing or self._is_as_it_was(number, thing) or (self._is_unchanged(number, thing) and not deletes):
             return True
         is_as_now = (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)  # from an earlier attempt
-        return is_as_now and number not in self._differing
+        return is_as_now and number not in self._differing and number not in self._written_at_home
 
     def _is_as_it_was(self, number: int, thing: FileInfo) -> bool:
         """Return whether a file at home is still as it was at the checkpoint."""

@@ -76,7 +76,7 @@ class Changes:
     does not send them, and would not accept them in :meth:`pack`.
     """
     checksums: dict[int, bytes] = field(default_factory=dict)
-    """Likewise the digest of each one's block digests at the checkpoint, if the guard has had its contents then."""
+    """Likewise the digest of each changed or deleted file's block digests at the checkpoint, if the guard has had its contents then."""
 
     def pack(self) -> bytes:
         """Serialize the changes for the transfer."""
@@ -190,11 +190,13 @@ def changes(tree: str, table: Table, laid: Layout) -> Changes:
             thing = out.things[number] = now.things[number]
             if thing.changed and thing.origin and (e := now.was[number][0]).uid >= 0:
                 out.before[number] = attributes.replaced(attributes.of(e.mode, e.uid, e.gid, e.xattrs), thing.attributes)
-                if (content := table.contents.get(e.key)) is not None and content.digests and content[:2] == (e.size, e.mtime):
-                    out.checksums[number] = digest(content.digests)
         else:
             entry, path = now.was[number]
             out.things[number] = _gone(entry, path)
+        if number in out.before or number not in now.things:
+            e = now.was[number][0]
+            if (content := table.contents.get(e.key)) is not None and content.digests and content[:2] == (e.size, e.mtime):
+                out.checksums[number] = digest(content.digests)
     return out
 
 

@@ -13,7 +13,7 @@ from mig.homefs.undo import files
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, write_all
 
-_THERE, _CHANGING, _BY_PATH, _LEFT, _SHARED = 0, 1, 2, 3, 4
+_THERE, _CHANGING, _BY_PATH, _LEFT, _SHARED, _TOUCHED = 0, 1, 2, 3, 4, 5
 
 
 class HandleJournal:
@@ -26,6 +26,8 @@ class HandleJournal:
         """The files whose contents may be half written."""
         self.shared: set[int] = set()
         """The directories that others have made or changed too."""
+        self.touched: set[int] = set()
+        """The files whose ctime others had changed before the first attempt."""
         self._noted: set[int] = set()
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -47,8 +49,8 @@ class HandleJournal:
             if kind == _LEFT:
                 left[number] = handle
                 continue
-            if kind == _SHARED:
-                self.shared.add(number)
+            if kind in (_SHARED, _TOUCHED):
+                (self.shared if kind == _SHARED else self.touched).add(number)
                 continue
             if kind == _BY_PATH:
                 self._find_by_path(number, top, handle)
@@ -95,6 +97,11 @@ class HandleJournal:
         """Record that others have made or changed the directory ``number`` too."""
         self.shared.add(number)
         self._note(_SHARED, number, b"", b"")
+
+    def add_touched(self, number: int) -> None:
+        """Record that others have changed the ctime of the file ``number``."""
+        self.touched.add(number)
+        self._note(_TOUCHED, number, b"", b"")
 
     def begin_change(self, number: int) -> None:
         """Record that the contents of the file ``number`` are about to be changed."""

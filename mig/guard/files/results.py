@@ -15,6 +15,7 @@ from mig.guard.files.as_user import as_user
 from mig.guard.files.changes import Changes, changes
 from mig.guard.files.store import Replica
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
+from mig.guard.files.touched import Touches
 from mig.homefs.undo import files
 from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all
@@ -97,8 +98,9 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
     """
     taken, is_over = Outcome(), False
     with syscalls.as_root():
+        touches = Touches.read(kept)
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
-    putting = ResultApplier(root, changed, f"{kept}/came-back", apart)
+    putting = ResultApplier(root, changed, f"{kept}/came-back", apart, touches)
     try:
         digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.changed_files()]
         packed = wire.dumps({"own": digests})

@@ -6,11 +6,12 @@ import contextlib
 import os
 import subprocess
 import time
+from pathlib import Path
 
 import msgpack
 import pytest
 
-from mig.checkpoints.disk import About
+from mig.checkpoints.disk import About, CheckpointDir, State
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.origins import home_keys
@@ -18,9 +19,11 @@ from mig.guard.job_output import apart_directory
 from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.kernel import libc
+from mig.model import ProcessFacts
 from tests.support.kernel.guard_job import USER, Job, job
 from tests.support.kernel.squashed import squashed
 from tests.support.kernel.undo_picture import picture
+from tests.support.waiting import until
 
 __all__ = ["job"]
 
@@ -103,6 +106,43 @@ def test_a_change_that_keeps_size_and_mtime_is_not_lost(
             file.unlink()
     assert job.come_home() == ["/work/it"] * bool(apart)
     assert [f.read_bytes()[-5:] if f.exists() else None for f in (job.here / "it", job.here / "apart/work/it")] == [at_home, apart]
+
+
+def _edit_keeping_mtime(file: Path) -> None:
+    st, began = file.stat(), time.time_ns()
+    file.write_bytes(b"other")
+    until(lambda: os.utime(file, ns=(st.st_atime_ns, st.st_mtime_ns)) or file.stat().st_ctime_ns > began)  # its clock is coarse
+
+
+@pytest.mark.parametrize("is_replicated", [True, False])
+@pytest.mark.parametrize("by_job", ["delete", "replace", "rewrite"])
+@pytest.mark.parametrize("at_home", ["edit", "rollback", "edit after rollback"])
+def test_such_a_change_survives_the_jobs_deletion(job: Job, is_replicated: bool, by_job: str, at_home: str) -> None:
+    """A rollback changes the ctime too, which is no conflict."""
+    job.write(it := job.here / "it", b"first")
+    os.utime(it, (1, 1))
+    if not is_replicated:
+        it.chmod(0)
+    job.take_over(*["it"] * is_replicated)
+    assert (BLANK in os.listxattr(job.there / "it")) != is_replicated
+    (kept := CheckpointDir(job.kept)).begin(0, 0)
+    kept.finish(0, State(ProcessFacts(7, 1, "", "job", 0, 0, 1, 7, 7, 0, 0, [7], [7]), time.time(), "n2"))
+    if "rollback" in at_home:
+        with contextlib.closing(progress.Progress(str(kept.undo), 0)):
+            until(lambda: os.utime(it, (1, 1)) or it.stat().st_ctime > kept.state(0).taken)
+        progress.end(str(kept.undo))
+    if is_edited := "edit" in at_home:
+        _edit_keeping_mtime(it)
+    if by_job != "rewrite":
+        (job.there / "it").unlink()
+    elif not is_replicated:
+        os.removexattr(job.there / "it", BLANK)
+    if by_job != "delete":
+        job.write(job.there / "it", b"job")
+    assert job.come_home() == ["/work/it"] * is_edited
+    jobs = None if by_job == "delete" else b"job"
+    found = [f.read_bytes() if f.exists() else None for f in (it, job.here / "apart/work/it")]
+    assert found == ([b"other", jobs] if is_edited else [jobs, None])
 
 
 def test_a_symbolic_link_that_others_have_changed_too_is_left_alone(job: Job) -> None:
