@@ -132,3 +132,17 @@ def test_a_watch_reports_a_change_through_another_path_or_fails(s: Servant, mask
     s.do(change)
     assert s.ask("event()") == (s.ask("wd"), IN_IGNORED)
     assert s.end() == os.EX_IOERR
+
+
+def test_noexec_prevents_execution_by_any_path_but_not_a_mapping(s: Servant) -> None:
+    as_root(s, "mount -o remount,bind,noexec rw; cp /bin/true disk/program")
+    s.do("fd = os.open('rw/program', 0)")
+    runs = "[attempt(lambda: subprocess.run(path, pass_fds=[fd])) for path in ('rw/program', f'/proc/self/fd/{fd}')]"
+    s.move("n2")
+    assert s.ask(runs) == ["EACCES"] * 2
+    s.do("code = mmap.mmap(fd, 0, mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_EXEC)")
+    s.move("n3")
+    assert "still running on n3" in s.lab.run("n1", ["migrate", str(s.pid), "home"], 1000).stderr
+    s.do("code.close()")
+    s.move("home")
+    assert s.end() == 0

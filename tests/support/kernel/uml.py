@@ -5,7 +5,9 @@ It has all controllers of cgroup v2, whatever this machine has, and nothing that
 
 from __future__ import annotations
 
+import ctypes
 import os
+import re
 import subprocess
 import sys
 import textwrap
@@ -14,6 +16,7 @@ from pathlib import Path
 _UNPACKED = Path(sys.prefix) / "uml/usr/bin/linux.uml"
 KERNEL = _UNPACKED if _UNPACKED.exists() else Path("/usr/bin/linux.uml")
 _REPO = Path(__file__).parents[3]
+_FINIT_MODULE = 313
 _INIT = """#!/bin/sh
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin PYTHONPATH={paths}
 mount -t proc proc /proc
@@ -40,3 +43,18 @@ def run(program: str, directory: Path) -> str:
     done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", env=env)
     assert "ALL RIGHT" in done.stdout, done.stdout[-5000:] + done.stderr[-1000:]
     return done.stdout
+
+
+def load(*modules: str) -> None:
+    """Load these kernel modules, and those that they need.  Only for the program of :func:`run`, and only once."""
+    files = {file.stem: file for file in (KERNEL.parents[1] / "lib/uml/modules").rglob("*.ko")}
+
+    def load_one(name: str) -> None:
+        if (file := files.pop(name, None)) is not None:
+            with file.open("rb") as f:
+                for needed in re.findall(rb"depends=([^\0]*)", f.read())[0].decode().split(","):
+                    load_one(needed)
+                assert not ctypes.CDLL(None).syscall(_FINIT_MODULE, f.fileno(), b"", 0), name
+
+    for module in modules:
+        load_one(module)
