@@ -38,6 +38,11 @@ def is_noexec(fd: int) -> bool:
     return bool(os.fstatvfs(fd).f_flag & os.ST_NOEXEC)
 
 
+def may_be_trigger(node: Node) -> bool:
+    """Return whether the node may be the placeholder of an automount: of autofs, or of a nested export of NFS or CIFS."""
+    return node.is_on_autofs or (node.is_remote and not node.regular and libc.is_automount(node.fd))
+
+
 def choose_alias(aliases: list[Node], fd: int, parent: int, name: bytes) -> Node | None:
     """Return the node for the directory ``fd``, which was found as ``name`` in ``parent``, or None if it needs another."""
     for node in aliases:

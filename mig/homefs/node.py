@@ -97,6 +97,7 @@ class Node:
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
     is_remote: bool = False  # on a network or FUSE file system
     is_on_nfs: bool = False
+    is_on_autofs: bool = False
     is_transient: bool = False  # its descriptor: mig.homefs.nfs
     user: FileIds | None = None  # for a server that squashes root: the credentials of its last open, or on NFS of a lookup while closed
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself

@@ -85,7 +85,7 @@ class NodeTable(CachedMetadata):
         return f"/proc/self/fd/{node.fd}"
 
     def lookup(self, parent: int, name: bytes, *, automount: bool = False) -> bytes:
-        """Return the packed entry of ``name`` and count one lookup.  ``automount`` opens with O_DIRECTORY, which triggers autofs."""
+        """Return the packed entry of ``name`` and count one lookup.  ``automount`` opens with O_DIRECTORY, which triggers mounts."""
         above = self.directory(parent)
         if name in self._names and (fd := self._synthetic.fds.get((above.key, name))) is not None:
             return self.adopt(os.dup(fd), parent, name, pinned=True)
@@ -104,7 +104,7 @@ class NodeTable(CachedMetadata):
             fd = os.open(name, flags | os.O_DIRECTORY * automount, dir_fd=above.fd)
         except NotADirectoryError:
             fd = os.open(name, flags, dir_fd=above.fd)
-        return self.adopt(fd, above.id, name)
+        return self.adopt(fd, above.id, name, automount=automount)
 
     def _renew(self, above: Node, name: bytes) -> bytes | None:
         """Return the entry of ``name`` like :meth:`lookup` if it is recorded as cached and has not changed, else None.
@@ -155,10 +155,13 @@ class NodeTable(CachedMetadata):
             node.lookups += 1
             return self._validity.entry(node, os.stat(node.fd), name_s=0, keep=False)
 
-    def adopt(self, fd: int, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True) -> bytes:
+    def adopt(
+        self, fd: int, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True, automount: bool = False
+    ) -> bytes:
         """Take ownership of the ``O_PATH`` descriptor ``fd``, return its packed entry and count one lookup.
 
-        ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.
+        ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.  ``automount``: the
+        open has triggered any automount.  Otherwise this may be its placeholder, whose use must cause a LOOKUP.
         """
         try:
             until, st = time.monotonic(), os.stat(fd)
@@ -203,7 +206,7 @@ class NodeTable(CachedMetadata):
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             asked = asked or is_read_only or is_noexec or (not pinned and self._synthetic.outside.get(key, False))  # special/mount_flags.py
-            keep_name = known and not asked and self._is_watched(parent)
+            keep_name = known and not asked and self._is_watched(parent) and (automount or not bind_mounts.may_be_trigger(node))
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0
         if (node.has_read_only_name or node.has_noexec_name) and self._stale.has_new():
             self._notify([])  # this sends the invalidations of those entries

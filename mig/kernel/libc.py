@@ -74,6 +74,7 @@ SPLICE_F_NONBLOCK = 2
 
 PIDFD_THREAD = os.O_EXCL
 AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_EMPTY_PATH, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = -100, 0x100, 0x1000, 0x2000, 0x4000
+STATX_ATTR_AUTOMOUNT = 0x1000
 STATX_TYPE, STATX_INO, STATX_SIZE, STATX_BTIME = 1, 0x100, 0x200, 0x800
 
 NR_capset = 126
@@ -246,6 +247,11 @@ def _statx(path: str, flags: int, mask: int, directory: int = AT_FDCWD) -> bytes
     name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
     _syscall("statx", NR_statx, directory, ctypes.addressof(name), flags, mask, ctypes.addressof(b))
     return b.raw
+
+
+def is_automount(fd: int) -> bool:
+    """Return whether the kernel mounts another file system on the directory ``fd`` when that is used.  autofs does not tell."""
+    return bool(struct.unpack_from("=Q", _statx("", AT_EMPTY_PATH | AT_STATX_DONT_SYNC, 0, fd), 8)[0] & STATX_ATTR_AUTOMOUNT)
 
 
 def type_and_inode(path: str) -> tuple[int, int]:

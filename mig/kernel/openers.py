@@ -37,7 +37,7 @@ _FIEMAP = Struct("=QQIII4x")  # start, length, flags, mapped_extents, extent_cou
 _SIGINFO_SIZE = 128
 _SSI_SIGNO, _SSI_FD = 0, 20
 
-NFS, FUSE = 0x6969, 0x65735546
+NFS, FUSE, AUTOFS = 0x6969, 0x65735546, 0x0187
 OWN = {
     0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "btrfs", 0xF2F52010: "F2FS", 0x2FC12FC1: "ZFS", 0x01021994: "tmpfs", 0x858458F6: "ramfs",
     0x794C7630: "overlay",

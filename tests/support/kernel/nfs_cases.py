@@ -51,6 +51,7 @@ OTHERS = {
         ],
         "old new a",
     ),
+    "nested export": ([(JOB, """perl -le '@all = <../*>; opendir D, "../nested" or die $!; print grep /f/, readdir D'""")], "f"),
     "close writes back": ([(JOB, f"exec 3>a; echo 1 >&3; cat {nfs.EXPORTED}/$CASE/a")], "1"),
     "full disk": (
         [(OTHER, "fallocate -l 1G fill 2>&-"), (JOB, "dd if=/dev/zero of=a bs=99k count=1 status=none; echo $?"), (OTHER, "rm fill")],
