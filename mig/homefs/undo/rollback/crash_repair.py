@@ -152,9 +152,8 @@ class _Repair:
         if isinstance(step.record, r.Make) and not has_result(g.records[n:]) and (st := look(path_of(step.place, step.name))) is not None:
             is_made = st.st_ctime_ns < self._unsettled.stop and stat.S_ISDIR(st.st_mode) == step.record.is_directory
             g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if is_made else r.Failed())
-        elif isinstance(step.record, r.Rename) and step.into is not None and step.place.key and step.into.key:
-            if step.record.key[0] == step.place.key[0] != step.into.key[0]:  # btrfs can move a subvolume, which has its own number
-                g.records.append(r.Failed())
+        elif _crosses_devices(step):
+            g.records.append(r.Failed())
         g.records = without_failed(g.records)
 
     def _steps(self, history: History) -> Iterator[tuple[_Torn, int, Step]]:
@@ -258,6 +257,13 @@ class _Repair:
                 if not r.is_directory(mode):  # a directory keeps another's attributes
                     r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
+
+
+def _crosses_devices(step: Step) -> bool:
+    """Return whether ``step`` is a rename to another device, except of a btrfs subvolume, which has its own number and can move."""
+    if not isinstance(step.record, r.Rename) or step.into is None or step.place.key is None or step.into.key is None:
+        return False
+    return step.record.key[0] == step.place.key[0] != step.into.key[0]
 
 
 def _discard_checksums(slots: list[tuple[_Torn, int]]) -> None:
