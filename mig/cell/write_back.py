@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Collection, Iterable
 
 from mig.errors import MoveFailed
 from mig.homefs.client import prefetch
 from mig.homefs.protocol import ONLY_FLUSHED
-from mig.kernel import procfs
+from mig.kernel import map_files, procfs
 
 
 def write_back(pids: Collection[int]) -> None:
@@ -37,9 +38,10 @@ def _pin_opens(pids: Iterable[int]) -> None:
 def _mapped(pids: Iterable[int]) -> dict[tuple[str, int], tuple[str, str]]:
     """Return the map_files link and path of each of home's files that is mapped shared and writable, by device and inode."""
     found: dict[tuple[str, int], tuple[str, str]] = {}
-    for pid in pids:
-        for m in procfs.shared_maps(pid):
-            link = f"/proc/{pid}/map_files/{m.start:x}-{m.end:x}"
-            if (m.dev, m.ino) not in found and prefetch.is_homes(m.path) and os.lstat(link).st_mode & 0o200:
-                found[m.dev, m.ino] = link, m.path
+    with map_files.uncached_proc() as proc:
+        for pid in pids:
+            for m in procfs.shared_maps(pid):
+                link = f"/proc/{pid}/map_files/{m.start:x}-{m.end:x}"
+                if (m.dev, m.ino) not in found and prefetch.is_homes(m.path) and map_files.mode(link, proc) & stat.S_IWUSR:
+                    found[m.dev, m.ino] = link, m.path
     return found

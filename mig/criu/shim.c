@@ -47,6 +47,9 @@
  *
  * 14. CRIU calls fstatfs(2) on each file to learn the type of its file system. On another node each call would ask home, so the answer for
  *    a FUSE mount is repeated.
+ *
+ * 15. A dump reads /proc/PID/map_files in a new instance of procfs.  A cached link has the access mode of an earlier mapping at its addresses
+ *    (mig.kernel.map_files), with which root would reopen the present file.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -55,6 +58,7 @@
 #include <fcntl.h>
 #include <linux/inet_diag.h>
 #include <linux/kcmp.h>
+#include <linux/mount.h>
 #include <linux/netlink.h>
 #include <linux/sched.h>
 #include <linux/sock_diag.h>
@@ -613,6 +617,29 @@ static int open_mapped(int dirfd, const char *name)
 	return -1;
 }
 
+/* open /proc/PID/map_files without cached links; -1 with errno, -2 for any other name */
+static int open_map_files(int dirfd, const char *name, int flags)
+{
+	static int proc = -1; /* a worker makes one dump */
+	char path[32];
+	int pid;
+
+	if (strcmp(name, "map_files") || !getenv("MIG_FAKE") || !(pid = pid_of(dirfd)))
+		return -2;
+	if (proc < 0) {
+		int context = (int)shim_syscall(SYS_fsopen, (long)"proc", FSOPEN_CLOEXEC, 0, 0, 0, 0);
+		if (context < 0)
+			return -1;
+		if (!shim_syscall(SYS_fsconfig, context, FSCONFIG_CMD_CREATE, 0, 0, 0, 0))
+			proc = (int)shim_syscall(SYS_fsmount, context, FSMOUNT_CLOEXEC, 0, 0, 0, 0);
+		raw_syscall(SYS_close, context, 0, 0, 0, 0, 0);
+		if (proc < 0)
+			return -1;
+	}
+	snprintf(path, sizeof path, "%d/map_files", pid);
+	return (int)shim_syscall(SYS_openat, proc, (long)path, flags, 0, 0, 0);
+}
+
 /* duplicate a descriptor from open_mapped() when CRIU reopens it through /proc/self/fd; -1 for any other name */
 static int open_mapped_again(int dirfd, const char *name)
 {
@@ -632,6 +659,9 @@ int openat64(int dirfd, const char *name, int flags, ...)
 	int shared = open_shared(dirfd, name);
 	if (shared != -2)
 		return shared;
+	int links = open_map_files(dirfd, name, flags);
+	if (links != -2)
+		return links;
 	va_list ap;
 	va_start(ap, flags);
 	int mode = flags & (O_CREAT | O_TMPFILE) ? va_arg(ap, int) : 0;

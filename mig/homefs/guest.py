@@ -17,7 +17,7 @@ from typing import Any
 
 from mig import timeouts
 from mig.inspect import rights
-from mig.kernel import pidfd, procfs
+from mig.kernel import map_files, pidfd, procfs
 from mig.model import ProcessFacts, ProcessId
 
 log = logging.getLogger(__name__)
@@ -151,6 +151,11 @@ def is_own_file(fd: int, uid: int) -> bool:
 
 def scan(pids: Iterable[int]) -> Holdings:
     """Return the files that these processes hold according to /proc.  Needs root's privileges."""
+    with map_files.uncached_proc() as proc:
+        return _scan(pids, proc)
+
+
+def _scan(pids: Iterable[int], proc: int) -> Holdings:
     out = Holdings()
     seen: set[str] = set()
     for p in pids:
@@ -162,7 +167,7 @@ def scan(pids: Iterable[int]) -> Holdings:
                 log.info("%s: %s", directory, e)
         for link, has_mode in links:
             try:
-                st, mode, target = os.stat(link), os.lstat(link).st_mode, os.readlink(link)
+                st, mode, target = os.stat(link), map_files.mode(link, proc), os.readlink(link)
             except OSError:
                 continue  # unmapped or ended meanwhile
             access = (READS if mode & 0o400 else 0) | (WRITES if mode & 0o200 else 0) if has_mode else READS * link.endswith("/exe")

@@ -19,7 +19,7 @@ import time
 from collections.abc import Collection
 from struct import Struct
 
-from mig.kernel import libc, process_scan, procfs
+from mig.kernel import libc, map_files, process_scan, procfs
 from mig.kernel.libc import oserror
 from mig.records import record
 
@@ -270,7 +270,7 @@ def others(
             links = [(f"fd/{fd}", files if mode & stat.S_IWUSR else readers) for fd, mode in modes.items() if mode]
             with open(f"/proc/{tid}/maps", "rb") as f:
                 areas = [f"map_files/{start.decode()}-{end.decode()}" for start, end in shared.findall(f.read())]
-            links += [(area, files) for area in areas if not only_writers or _mode(f"/proc/{tid}/{area}", stat.S_IWUSR)]
+            links += [(area, files) for area in areas if not only_writers or _is_writable(f"/proc/{tid}/{area}")]
             for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                     if wanted and (file := libc.identity(f"/proc/{tid}/{link}")) in wanted:
@@ -278,6 +278,13 @@ def others(
         except OSError:
             continue  # it ended meanwhile
     return out
+
+
+def _is_writable(mapping: str) -> bool:
+    try:
+        return bool(map_files.mode(mapping) & stat.S_IWUSR)
+    except FileNotFoundError:
+        return False  # unmapped meanwhile
 
 
 def _descriptor_modes(pid: int, bits: int) -> dict[str, int]:
@@ -288,7 +295,7 @@ def _descriptor_modes(pid: int, bits: int) -> dict[str, int]:
         os.close(directory)
 
 
-def _mode(link: str, bits: int, directory: int | None = None) -> int:
+def _mode(link: str, bits: int, directory: int) -> int:
     """Return which of the access ``bits`` the descriptor at this /proc link has; none for O_PATH and for anything but a named file."""
     try:
         mode = os.lstat(link, dir_fd=directory).st_mode & bits  # the link's own permissions

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from mig.errors import MigError
 from mig.homefs.special.code_files import is_code
-from mig.kernel import filelocks, libc, process_scan, procfs
+from mig.kernel import filelocks, libc, map_files, process_scan, procfs
 
 _JVM_COUNTERS = b"/hsperfdata_"
 """The JVM locks its file there in this way, only to detect a JVM with the same PID in another container."""
@@ -134,7 +134,7 @@ def _is_data(path: str, programs: Collection[str | None]) -> bool:
 def _open_file(link: str) -> tuple[tuple[int, int], int] | None:
     """Return the file behind a link in /proc/PID and its access mode, or None if the process was killed."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        return libc.identity(link), os.lstat(link).st_mode & 0o600
+        return libc.identity(link), map_files.mode(link)
     return None
 
 
