@@ -13,7 +13,7 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
-from mig.homefs.undo.rollback.history import NOTHING, History, Name, path_of
+from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, path_of
 from mig.homefs.undo.rollback.inode_reuse import InodeReuse
 
 
@@ -57,7 +57,7 @@ class LostSteps:
         rollback, one step may be half undone, and is counted so that it is undone again.
         """
         wrong = {name for name in names if not self._is_right(name)}
-        best, fewest = len(steps), len(wrong)
+        best, fewest = len(steps), wrong
         for n in range(len(steps), 0, -1):
             if not wrong:
                 return n
@@ -68,13 +68,15 @@ class LostSteps:
             if step.made is not None:  # other links of the older file that was taken for its result
                 changed = changed | {name for name in wrong if self._history.names[name] == step.made}
             wrong = (wrong - changed) | {name for name in changed if not self._is_right(name)}
-            if len(wrong) < fewest:
-                best, fewest = n - 1, len(wrong)
+            if len(wrong) < len(fewest):
+                best, fewest = n - 1, wrong
         if not wrong or self._restored is None:
             return len(steps) if wrong else 0
-        if fewest > 1:
+        changes = [n for n, step in enumerate(steps) if self._changes_names(step)]
+        near = [n for n in changes if n < best][-1:] + [n for n in changes if n >= best][:1]
+        if len(fewest) > 1 or not any(_may_restore(self._history.steps[steps[n]], *fewest) for n in near):
             raise r.Damaged("power has failed again while files were rolled back")
-        return next((n for n in range(best, len(steps)) if self._changes_names(steps[n])), len(steps) - 1) + 1
+        return max(best, near[-1] + 1)
 
     def _is_right(self, name: Name) -> bool:
         if not name[0].is_in(self._history.root):
@@ -84,6 +86,11 @@ class LostSteps:
             return key == NOTHING or (self._booted and volatile_dirs.is_volatile(path))
         is_same = (st.st_dev, st.st_ino) in (key, (self._restored or {}).get(key, key))
         return is_same and not self._reuse.is_predecessor(key, _handle(path))
+
+
+def _may_restore(step: Step, name: Name) -> bool:
+    """Return whether undoing ``step`` may put a file at ``name``.  The record of any other restored file must not be missing."""
+    return isinstance(step.record, r.Remove | r.Rename) and name in dict(step.named)
 
 
 def _device(place: Directory) -> int:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
 from mig.kernel import syscalls
@@ -148,3 +149,15 @@ def test_the_last_change_is_a_rename_from_another_disk(s: Scene) -> None:
     s.run("os.mkdir('a'); os.mkdir('../../other/b'); assert fails(os.rename, '../../other/b', 'b') == 'EXDEV'")
     s.power_fails(loses_result=True)
     s.is_rolled_back()
+
+
+def test_a_second_failure_that_loses_the_record_of_a_restored_directory_is_refused(s: Scene) -> None:
+    s.run("os.mkdir('made'); os.mknod('first'); os.mknod('second')")
+    s.flush_for_the_last_time()
+    s.run("os.rmdir('made')")
+    s.power_fails()
+    progress.Progress(s.log, 1).close()
+    (s.top / "restored").mkdir()  # as if the rollback had undone the rmdir
+    (s.top / "restored").rename(s.top / "made")
+    (s.top / "second").unlink()
+    assert "power has failed again" in "".join(repair(s.log, 1, time.time_ns()))
