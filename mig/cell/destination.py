@@ -131,9 +131,8 @@ class DestinationKeeper(PreparingKeeper):
         await reach(Fault.BEFORE_THAW)
         databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
-        if locks or images.locks(self.work / "img"):
-            self.restored_mappings.find(self.guest.pids())
-        dropped = dropped_locks.find(str(self.work / "img"), self.guest.pids, self.prepared.files.device if self.prepared.files else 0)
+        self.tracers.restored_mappings.find(self.guest.pids(), device := self.prepared.files.device if self.prepared.files else 0)
+        dropped = dropped_locks.find(str(self.work / "img"), self.guest.pids, device)
         signalled = self.guest.with_signals()
         inside = signalled or self.settings.inner or locks.inner or dropped or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()

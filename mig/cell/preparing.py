@@ -24,7 +24,6 @@ from mig.cell.older_home import OlderHome
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
-from mig.cell.resources.restored_mappings import RestoredMappings
 from mig.cell.resources.tracers import Tracers
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.lazy_memory import LazyMemory
@@ -66,7 +65,6 @@ class PreparingKeeper(KeeperBase):
         self.tracers = Tracers(node.name)
         self.notices: list[home.Notice] = []
         """What the user is told when the guest runs."""
-        self.restored_mappings = RestoredMappings()
         name = f"{self.facts.comm} ({self.row.pid})"
         self.older_home = None if request.children else OlderHome(name, has_checkpoints=bool(request.saves))
         self.buffers = ReceiveBuffers(lambda: self.guest.pids(), lambda text: self.network.warn(text), lambda: self.prepared.cell.init_pid)
