@@ -9,9 +9,7 @@ import time
 
 from mig import losses, timeouts
 from mig.cpu import compatibility, frames
-from mig.criu import (
-    vdso,
-)
+from mig.criu import vdso
 from mig.deputy import restart_syscalls, short_writes
 from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MoveFailed
