@@ -28,6 +28,7 @@ from mig.memory.source.carrier import FullDump
 from mig.memory.source.lazy_memory import Checkpointed
 from mig.messages import departure, home
 from mig.messages.migration import HomesPart, PagesAhead
+from mig.migration import flag_check
 from mig.migration.journal import BEGIN, Journal
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -55,6 +56,7 @@ class CheckpointSource(HostSource):
         self.journal = Journal(self.mid, "source")
         self.number, self.ahead_of_images = order.number, order.ahead
         self._sockets: list[dict[str, Any]] = []
+        self._is_marked = False
         self.thawed_at = 0.0
         """Monotonic time at which the guest resumed."""
 
@@ -85,8 +87,10 @@ class CheckpointSource(HostSource):
     async def undo(self, step: Step) -> None:
         """Roll back one step of :data:`PLAN`."""
         match step:
-            case Step.ASK:
+            case Step.ASK if not self._is_marked:
                 await self.stop_dumper()
+            case Step.ASK:
+                pass  # send() needs the helper
             case Step.LOCKS:
                 pass
             case _:
@@ -148,12 +152,17 @@ class CheckpointSource(HostSource):
             raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
         await self.keeper.ask_agent(departure.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), departure.Marked)
+        self._is_marked = True
         self._sockets = [vars(r) for _, r in self.rests]
         for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.tracers.reuseport_programs):
             self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
 
     async def send(self) -> int:
         """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""
+        await flag_check.begin(self.dumper, self.forgotten)
+        if why := await flag_check.finish(self.dumper):
+            raise MoveFailed(why, hint="try again")
+        await self.stop_dumper()
         self.bytes += await self.dest.ship(
             self.img, rest=self.carried(), settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
             lacking=self.carrier.lacking(), sockets=self._sockets,

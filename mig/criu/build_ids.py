@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv
@@ -21,19 +21,32 @@ _CLASSES = {1: ("<28xI10xHH", "<IIIII", 1, 4), 2: ("<32xQ14xHH", "<IIQQQQ", 2, 5
 """By ELF class (32 or 64 bits): the struct formats of the file header and a program header, and the indexes of p_offset and p_filesz."""
 
 
-def of_processes(pids: Iterable[int]) -> dict[str, list[int]]:
-    """Return the build IDs of the files that ``pids`` have mapped, by path, as CRIU's 32-bit words.
+class BuildIds:
+    """The build IDs of the files that ``pids`` have mapped. Files with no build ID in their first page are omitted."""
 
-    Files with no build ID in their first page are omitted.
-    """
-    found: dict[str, list[int]] = {}
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            for m in procfs.maps(pid):
-                if m.offset == 0 and m.ino and m.path[:1] == "/" and m.path not in found:
-                    with contextlib.suppress(OSError):  # it was unmapped just now, or its file is shorter than it was
-                        found[m.path] = parse(process_vm_readv(pid, m.start, min(m.size, _PAGE)))
-    return {path: words for path, words in found.items() if words}
+    def __init__(self, pids: Iterable[int] = ()) -> None:
+        self._places: dict[str, list[tuple[int, int]]] = {}
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                for m in procfs.maps(pid):
+                    if m.offset == 0 and m.ino and m.path[:1] == "/":
+                        self._places.setdefault(m.path, []).append((pid, m.start))
+        heads = {path: next(filter(None, _heads(places)), b"") for path, places in self._places.items()}
+        self._found = {path: (head, words) for path, head in heads.items() if (words := parse(head))}
+
+    def current(self) -> dict[str, list[int]]:
+        """Return the IDs by path, as CRIU's 32-bit words, of the files that are still mapped where they were.
+
+        The others may have been rebuilt and loaded again, and the restore would refuse the new build.
+        """
+        return {path: words for path, (head, words) in self._found.items() if head in _heads(self._places[path])}
+
+
+def _heads(places: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+    """Yield the page at each of these PIDs and addresses."""
+    for pid, start in places:
+        with contextlib.suppress(OSError):  # it was unmapped, or its file is shorter than it was
+            yield process_vm_readv(pid, start, _PAGE)
 
 
 def parse(head: bytes) -> list[int]:

@@ -22,7 +22,7 @@ from mig.criu.log import CriuError, CriuKilled
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel import libc, pagemap, procfs, uring
-from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forgotten, Look, Looked, Plain, Started
+from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forgotten, Look, Looked, Plain, Recheck, Rechecked, Started
 from mig.messages.message import Message, read
 
 _NAMESPACES = ("ipc", "uts", "pid", "time_for_children", "net", "mnt")
@@ -57,6 +57,7 @@ class _Hider:
     def __init__(self, img_fd: int, *, reads: bool) -> None:
         self.img_fd, self.reads = img_fd, reads
         self.before: dict[int, list[hide_memory.Area]] = {}
+        self._dumped: dict[int, list[hide_memory.Area]] = {}
         self.pids: list[int] = []
         self.code: dict[int, set[int]] = {}
         """Start addresses, by PID, of executable mappings that are shown to CRIU as non-executable."""
@@ -111,10 +112,18 @@ class _Hider:
         out = []
         for p in pids:
             maps, _ = self._maps(p)
-            areas = hide_memory.refresh(self.before.get(p, []), maps) or hide_memory.read_areas(p)
+            areas = self._dumped[p] = hide_memory.refresh(self.before.get(p, []), maps) or hide_memory.read_areas(p)
             out.append((p, hide_memory.write_fakes(p, areas, self.img_fd, reads=self.reads)))
             self.code[p] = hide_memory.first_code(a.mapping for a in areas)
         return out
+
+    def recheck(self, sealed: list[int]) -> list[int]:
+        """Return the processes that were dumped with outdated flags. ``sealed`` are those whose seals were saved."""
+        changed = []
+        for p, areas in self._dumped.items():
+            with contextlib.suppress(ProcessLookupError):  # after a checkpoint it runs again
+                changed += [p] * hide_memory.has_other_flags(p, areas, is_sealed=p in sealed)
+        return changed
 
     def disguise(self, tree: list[int]) -> None:
         """Write a fake smaps for the remaining processes that have a mapping which CRIU cannot handle. Their memory is not hidden."""
@@ -232,7 +241,8 @@ def _serve(task: Begin, sock: socket.socket) -> None:
         while look := read(m := wire.recv(sock), Look):
             _send(sock, _look(look, img_fd, hider, pool))
         _send(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, pool, sandbox))
-        wire.recv(sock)  # EOF if the move proceeds, a message if it is aborted
+        while recheck := read(wire.recv(sock), Recheck):  # EOF if the move proceeds, another message if it is aborted
+            _send(sock, Rechecked(changed=hider.recheck(recheck.sealed)))
         links.remove()
         _send(sock, Forgotten())
     except EOFError:

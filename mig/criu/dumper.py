@@ -17,7 +17,21 @@ from typing import Self
 from mig import spawn, timeouts, wire
 from mig.criu.log import CriuError, CriuKilled
 from mig.kernel.syscalls import FileIds
-from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Plain, Started
+from mig.messages.dump_helper import (
+    Begin,
+    Dump,
+    Dumped,
+    Failed,
+    Forget,
+    Forgotten,
+    Look,
+    Looked,
+    Memory,
+    Plain,
+    Recheck,
+    Rechecked,
+    Started,
+)
 from mig.messages.message import M, read
 
 log = logging.getLogger(__name__)
@@ -31,6 +45,7 @@ class Dumper:
         self._sock = sock
         self._end = end
         """The read end of a pipe that the helper and CRIU hold open. EOF means that both have exited."""
+        self._is_rechecking = False
 
     @classmethod
     async def start(
@@ -98,8 +113,22 @@ class Dumper:
             await wire.asend(self._sock, **Plain(each=sorted(await plain)).to_map())
         return await self._answer(Dumped)
 
+    async def begin_recheck(self, sealed: list[int]) -> None:
+        """After the dump, have the helper verify the flags of the mappings. See :class:`Recheck`."""
+        await wire.asend(self._sock, **Recheck(sealed=sealed).to_map())
+        self._is_rechecking = True
+
+    async def outdated(self) -> list[int]:
+        """Wait for the result of :meth:`begin_recheck`, if that was called: the processes that were dumped with outdated flags."""
+        if not self._is_rechecking:
+            return []
+        answer = await self._answer(Rechecked)
+        self._is_rechecking = False
+        return answer.changed
+
     async def forget(self) -> None:
         """Remove the links that the dump created for the restore, because there will be no restore."""
+        await self.outdated()
         await wire.asend(self._sock, **Forget().to_map())
         await self._answer(Forgotten)
 

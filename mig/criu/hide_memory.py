@@ -33,6 +33,8 @@ UNSAFE = frozenset(("lo", "ht", "dp", "gd", "io", "pf", "ss", "wf", "dc", "um"))
 """The VmFlags that prevent hiding: locked, huge pages, stack (gd), device memory, shadow stack, wipe or omit on fork, own userfaultfd."""
 SEALED, ON_FAULT = "sl", "lf"
 """The VmFlags of memory sealed by mseal(2), and of memory that is locked on fault."""
+_ESSENTIAL = frozenset(("wf", "dc", "dp", "dd", "lo", "gd", "mw", SEALED, ON_FAULT))
+"""The VmFlags that are more than advice: those of fork, core dumps, locks, stacks, write permission and seals."""
 _ENTRIES = re.compile(r"^([0-9a-f]+-.*)\n((?:[A-Z].*\n)*)", re.M)
 _ADDRESS_SPACE = 1 << 47
 _WHOLE = 64 << 20
@@ -115,6 +117,22 @@ def refresh(before: list[Area], maps: str) -> list[Area] | None:
             area = Area(m, line, like.flags)
         out.append(area)
     return out
+
+
+def has_other_flags(pid: int, dumped: list[Area], *, is_sealed: bool) -> bool:
+    """Return whether a mapping of the process now has other essential flags than it was dumped with. Slow for much memory.
+
+    ``maps`` does not show madvise, mlock or mseal, nor a new mapping in the place of a similar one, so :func:`refresh` misses them.
+    ``is_sealed`` says whether the dump includes the process's seals. Raises ``ProcessLookupError``.
+    """
+    were = {a.line: a.flags for a in dumped}
+    for a in read_areas(pid):
+        flags = set(a.flags.split())
+        if _ESSENTIAL & (flags ^ set(were.get(a.line, a.flags).split())):
+            return True
+        if SEALED in flags and not is_sealed and not a.mapping.path.startswith("[v"):  # the kernel seals its vDSO itself
+            return True
+    return False
 
 
 def write_fakes(pid: int, areas: list[Area], directory: int, *, reads: bool) -> list[tuple[int, int]]:

@@ -129,6 +129,22 @@ class Plain(Message, op="plain", by="the source"):
 
 
 @record(frozen=True, kw_only=True)
+class Rechecked(Message, op="rechecked", by="the helper"):
+    """The helper has read the flags of the mappings again."""
+
+    changed: list[int]
+    """The processes whose images have outdated flags."""
+
+
+@record(frozen=True, kw_only=True)
+class Recheck(Message, op="recheck", by="the source", answered=(Rechecked, Failed)):
+    """After the dump, verify the flags of the mappings, which were read before the freeze."""
+
+    sealed: list[int]
+    """The processes whose sealed mappings the source has saved."""
+
+
+@record(frozen=True, kw_only=True)
 class Forgotten(Message, op="forgotten", by="the helper"):
     """The temporary hard links have been removed."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import mmap
 import os
 import socket
@@ -20,6 +21,7 @@ from mig.messages.message import Message
 from mig.messages.migration import (
     Abort,
     Aborted,
+    Connections,
     Failed,
     Fill,
     Filled,
@@ -34,6 +36,7 @@ from mig.messages.migration import (
     Running,
 )
 from mig.model import NodeInfo, ProcessFacts
+from mig.network.plain import Saved
 from mig.tasks import wait_for
 from mig.trust import links
 
@@ -48,6 +51,8 @@ _AT_ONCE = 64 << 10
 _READ = 256 << 10
 """Size of the receive buffer for images, in bytes."""
 MAX_FILES = 200_000
+_CONNECTIONS = 32
+"""Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
 RESTORES = 6
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
@@ -217,6 +222,12 @@ class Destination:
         """Send a message that has no reply."""
         assert self.sock is not None
         await wire.asend(self.sock, **m.to_map())
+
+    async def send_connections(self, saved: Iterator[Saved]) -> None:
+        """Send the plain connections, which ``saved`` reads on demand."""
+        while some := list(itertools.islice(saved, _CONNECTIONS)):  # in no thread, which could outlast a thaw
+            await self.tell(Connections(each=some))
+            await asyncio.sleep(0)
 
     async def fill(self) -> None:
         """Have the destination fetch what the images lack, and wait until it has all of it."""

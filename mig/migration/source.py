@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import itertools
 import logging
 import os
 import shutil
@@ -42,7 +41,7 @@ from mig.deputy import restart_syscalls, short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
 from mig.homefs.client.prefetch import Pieces
-from mig.inspect import backlog, faulted, shm, sockets
+from mig.inspect import backlog, faulted, late_obstacles, shm, sockets
 from mig.kernel import as_owner, priority, procfs, uring
 from mig.kernel.cgroup import Cgroup
 from mig.memory import injection_notes
@@ -50,8 +49,8 @@ from mig.memory.modes import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
-from mig.messages.migration import Connections, SourcesPart
-from mig.migration import home_locks, mapped_locks, workdir
+from mig.messages.migration import SourcesPart
+from mig.migration import flag_check, home_locks, mapped_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
@@ -64,9 +63,6 @@ from mig.network import sockets as inet
 from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
-
-_CONNECTIONS = 32
-"""Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
 
 class Changed(MoveFailed):
@@ -106,8 +102,9 @@ class SourceBase(Freezer):
         self._semaphore_names: dict[str, int] = {}
         self.minds_device = True
         """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
-        self._builds: dict[str, list[int]] = {}
+        self._builds = build_ids.BuildIds()
         self._mapped: dict[str, bool] = {}
+        self._hideable = 0
         self._dumped: Dumped | None = None
         self._files: FileIdentities | None = None
         self.flocks: list[home_locks.Flock] = []
@@ -228,12 +225,12 @@ class SourceBase(Freezer):
             await self.shared.send(self.dest.sock, self.group.procs(), self.wanted[1])
             self.bytes += self.shared.bytes
         self._takes_calls = faulted.takes_calls(self.group.procs())
-        builds = await asyncio.to_thread(build_ids.of_processes, self.group.procs())
-        self._builds = {self.sandbox.name(path): build for path, build in builds.items()}
+        self._builds = await asyncio.to_thread(build_ids.BuildIds, self.group.procs())
         # the next kernel of a stored guest is not known yet
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
+        self._hideable = looked.bytes
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
@@ -293,7 +290,7 @@ class SourceBase(Freezer):
         asyncio.get_running_loop().call_soon(self._choose_plain, chosen)  # when the helper has its order, and before all that follows
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, _, (found, locks) = await all_of(dumped, self.meanwhile(), self._read_unsaved_state())
+            result, _, (found, locks, builds) = await all_of(dumped, self.meanwhile(), self._read_unsaved_state())
             await rest
         finally:
             if not rest.done():
@@ -304,7 +301,7 @@ class SourceBase(Freezer):
         self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
-        await all_of(self.carrier.dumped(result), self._carry_files())
+        await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 
     def _choose_plain(self, chosen: asyncio.Future[list[tuple[int, int]]]) -> None:
@@ -318,23 +315,26 @@ class SourceBase(Freezer):
         finally:
             chosen.set_result(places)
 
-    async def _carry_files(self) -> None:
+    async def _carry_files(self, builds: dict[str, list[int]]) -> None:
         if self.facts.semaphores:
             mark_shared(self.img, self._semaphore_names, self.facts.externals)
         if not self.at_home:
             unlinked.from_cell(self.img)
-        self.names = images.carry_files(self.img, self._builds)
+        self.names = images.carry_files(self.img, {self.sandbox.name(path): build for path, build in builds.items()})
 
     async def meanwhile(self) -> None:
         """Do a subclass's additional work while CRIU dumps. The default does nothing."""
 
-    async def _read_unsaved_state(self) -> tuple[list[Setting], list[images.Lock]]:
-        """Read the socket state, process attributes and locks that CRIU does not save."""
+    async def _read_unsaved_state(self) -> tuple[list[Setting], list[images.Lock], dict[str, list[int]]]:
+        """Read the socket state, process attributes, locks and build IDs that CRIU does not save."""
 
-        def read() -> tuple[list[Setting], list[images.Lock]]:
+        def read() -> tuple[list[Setting], list[images.Lock], dict[str, list[int]]]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
+            if reasons := list(late_obstacles.reasons([self.pid, *self.targets], others)):
+                raise Changed("it changed while the move was prepared", reasons=reasons)
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
-            return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home), record_locks.read(self.targets)
+            settings = self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
+            return settings, record_locks.read(self.targets), self._builds.current()
 
         return (await all_of(asyncio.to_thread(read), self.check_mapped_locks()))[0]
 
@@ -346,11 +346,8 @@ class SourceBase(Freezer):
         """Send the plain connections, and the shared memory that has changed since its pre-copy."""
         if self.dest.sock is not None:
             await asyncio.sleep(0)  # CRIU is told first
-            saved = plain.save((self.inet[ino], watches) for ino, watches in self._plain.items())
             try:
-                while some := list(itertools.islice(saved, _CONNECTIONS)):  # in no thread, which could outlast a thaw
-                    await self.dest.tell(Connections(each=some))
-                    await asyncio.sleep(0)
+                await self.dest.send_connections(plain.save((self.inet[ino], watches) for ino, watches in self._plain.items()))
             except plain.NotPlain as e:
                 raise Changed(str(e), hint="try again") from e
             before = self.shared.bytes
@@ -395,13 +392,17 @@ class SourceBase(Freezer):
             cpu_s=self.guest_cpu_s(),
             realtime=time.time_ns(),
         )
+        if 0 < self._hideable <= flag_check.LARGEST:
+            await flag_check.begin(self.dumper, self.forgotten)
 
     def guest_cpu_s(self) -> float:
         """Return the CPU seconds that the frozen guest and its children have used."""
         return procfs.cpu_s_of(self.group.procs())
 
     async def fill(self) -> None:
-        """Have the destination fetch all missing memory before the commit, if none may stay on this node."""
+        """Have the destination fetch all missing memory before the commit, if none may stay on this node. Raises :class:`Changed`."""
+        if why := await flag_check.finish(self.dumper):
+            raise Changed(why, hint="try again")
         if self.carrier.to_the_end:
             await self.dest.fill()
 

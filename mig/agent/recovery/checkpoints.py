@@ -225,8 +225,8 @@ class Checkpoints:
             coming.result()
         saved = await wait_for(asyncio.shield(self._saved), timeouts.SAVED())
         if saved.error is not None:
-            if self._marked is not None and self._marked.done() and coming.done():
-                coming.result()  # the transfer has failed, and our error says more
+            if self._marked is not None and self._marked.done() and coming.done() and not saved.error.get("hint"):
+                coming.result()  # the transfer has failed, and our error says more, unless the host knows a remedy
             raise MoveFailed(arrival.why) if arrival.why else MigError.from_wire(saved.error)
         return saved, await coming
 

@@ -53,7 +53,7 @@ def test_a_helper_dumps_and_the_guest_comes_back(start: Start, user: int) -> Non
 def test_a_program_that_was_replaced_meanwhile_is_not_restored(start: Start) -> None:
     """By another build of the same size."""
     g = start("count")
-    builds = build_ids.of_processes([g.pid])
+    builds = build_ids.BuildIds([g.pid]).current()
     asyncio.run(dump_once(g, g.pid, g.group.path))
     images.carry_files(g.images, builds)
     g.end()

@@ -1,0 +1,124 @@
+"""A process changes after a move or checkpoint has inspected it, but before it is frozen."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME, Faults
+from tests.support.lab.helpers import Servant, servant, where
+
+SETUP = """
+libc, V, L, SIZE = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_long, 8 << 20
+libc.mmap.restype, libc.mmap.argtypes = V, [V, L, L, L, L, L]
+PRIVATE, MAP_FIXED, MADV_WIPEONFORK, SYS_MSEAL = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0x10, 18, 462
+at = libc.mmap(None, SIZE + 8192, 0, PRIVATE, -1, 0) + 4096  # the pages around it keep it from merging
+def allocate():
+    ctypes.memset(libc.mmap(at, SIZE, mmap.PROT_READ | mmap.PROT_WRITE, PRIVATE | MAP_FIXED, -1, 0), 7, SIZE)
+def wipe_on_fork():
+    assert not libc.madvise(V(at), L(SIZE), MADV_WIPEONFORK)
+def in_child():
+    if not (child := os.fork()):
+        os._exit(ctypes.string_at(at, 1)[0])
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+def when_told(change):
+    os.mkdir(f"{steps}/waiting")
+    while os.path.exists(f"{steps}/waiting"):
+        time.sleep(0.02)
+    exec(change, globals())
+    os.mkdir(f"{steps}/done")
+import shutil, tempfile
+steps = tempfile.mkdtemp()
+allocate()
+"""
+
+
+@pytest.fixture
+def guest(lab: LabUnderTest) -> Iterator[Servant]:
+    """A process with enough memory for a post-copy."""
+    with servant(lab) as s:
+        s.do(SETUP)
+        steps = s.ask("steps")
+        yield s
+    lab.run(HOME, ["rm", "-r", steps], check=True)
+
+
+def migrate_during(faults: Faults, s: Servant, change: str, *how: str, source: str = HOME) -> subprocess.CompletedProcess[str]:
+    """Run ``migrate``, and have the process execute ``change`` just before its freeze. A guest gets no input or signal then."""
+    lab, steps = faults.lab, s.ask("steps")
+    s.begin(f"when_told({change!r})")
+    lab.wait_for(lab.path(HOME, f"{steps}/waiting").exists, "the process waits")
+    with ThreadPoolExecutor(1) as background:
+        faults.set(source, "before_freeze", "hang")
+        move = background.submit(lab.run, HOME, ["migrate", str(s.pid), *(how or ["n2"])])
+        try:
+            faults.wait(source, "before_freeze")
+            lab.path(HOME, f"{steps}/waiting").rmdir()
+            lab.wait_for(lab.path(HOME, f"{steps}/done").exists, "the process has changed")
+        finally:
+            faults.clear(source, "before_freeze")
+        s.answer()
+        return move.result()
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "seen"), [("", "wipe_on_fork()", 0), ("wipe_on_fork()", "allocate()", 7)], ids=["advised", "mapped again"]
+)
+def test_a_child_gets_the_right_memory(faults: Faults, guest: Servant, before: str, change: str, seen: int) -> None:
+    guest.do(before)
+    moved = migrate_during(faults, guest, change, "n2", "--mode", "post-copy")
+    assert (moved.returncode, guest.ask("in_child()")) == (0, seen), moved
+
+
+@pytest.mark.thorough
+def test_a_seal_is_kept(faults: Faults, guest: Servant) -> None:
+    moved = migrate_during(faults, guest, "sealed = not libc.syscall(SYS_MSEAL, V(at), L(SIZE), L(0))")
+    assert moved.returncode == 0, moved
+    assert guest.ask("bool(libc.mprotect(V(at), L(SIZE), mmap.PROT_READ)) == sealed")  # mseal needs Linux 6.10
+
+
+@pytest.mark.thorough
+def test_a_move_from_a_host_fails_with_outdated_flags(faults: Faults, guest: Servant) -> None:
+    guest.move("n3")
+    moved = migrate_during(faults, guest, "wipe_on_fork()", source="n3")
+    assert "attributes of its memory" in moved.stderr, moved
+    guest.move("n2")
+    assert guest.ask("in_child()") == 0
+
+
+@pytest.mark.thorough
+def test_no_checkpoint_is_kept_with_outdated_flags(lab: LabUnderTest, faults: Faults, guest: Servant) -> None:
+    guest.move("n2")
+    lab.run(HOME, ["migrate", str(guest.pid), "--checkpoint"], check=True)
+    saved = migrate_during(faults, guest, "wipe_on_fork()", "--checkpoint", source="n2")
+    assert "attributes of its memory" in saved.stderr, saved
+    lab.run(HOME, ["migrate", str(guest.pid), "--checkpoint"], check=True)
+    assert (guest.ask("in_child()"), guest.end()) == (0, 0)
+
+
+@pytest.mark.thorough
+def test_a_rebuilt_library_moves(faults: Faults, guest: Servant) -> None:
+    load = "shutil.copy('/lib/x86_64-linux-gnu/{}.so.1', name); library = ctypes.CDLL(name)".format
+    guest.do(f"import _ctypes; name = steps + '/library'; {load('libanl')}")
+    moved = migrate_during(faults, guest, f"_ctypes.dlclose(library._handle); os.unlink(name); {load('libutil')}")
+    assert moved.returncode == 0, moved
+
+
+@pytest.mark.parametrize("source", [HOME, pytest.param("n3", marks=pytest.mark.thorough)])
+def test_a_new_message_queue_prevents_the_move(lab: LabUnderTest, faults: Faults, guest: Servant, source: str) -> None:
+    if source != HOME:
+        guest.move(source)
+    moved = migrate_during(faults, guest, "queue = libc.msgget(0, 0o600); libc.msgsnd(queue, (L * 2)(1), L(1), 0)", source=source)
+    assert guest.ask("libc.msgctl(queue, 0, None)") == 0  # IPC_RMID
+    assert "System V message queue" in moved.stderr and where(lab, guest.pid) != "n2", moved
+
+
+def test_a_new_multicast_membership_prevents_the_move(faults: Faults, guest: Servant) -> None:
+    guest.do("udp = socket.socket(type=socket.SOCK_DGRAM); udp.bind(('', 0)); group = socket.inet_aton('239.1.2.3') + bytes(4)")
+    moved = migrate_during(faults, guest, "udp.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)")
+    guest.do("udp.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, group)")
+    assert "multicast membership" in moved.stderr, moved
