@@ -47,3 +47,4 @@ def _set(s: socket.socket, o: Any) -> None:
     ):
         s.setsockopt(socket.SOL_SOCKET, option, sec.to_bytes(8, "little") + usec.to_bytes(8, "little"))
     s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, int(o.so_passcred))
+    s.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, o.so_rcvlowat)

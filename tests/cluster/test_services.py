@@ -209,16 +209,17 @@ def test_a_request_that_the_service_has_not_read_does_not_end_like_an_empty_answ
 
 
 @pytest.mark.thorough
-def test_a_connection_stays_half_closed_in_a_move(lab: Any, service: Servant) -> None:
+def test_a_connection_stays_half_closed_and_keeps_its_options_in_a_move(lab: Any, service: Servant) -> None:
     with servant(lab, cwd="/tmp/services") as guest:
         service.do("global s; s = offers('half')")
         guest.do("import socket; " + CONNECT.format(kind="STREAM", name="half") + "; c.shutdown(socket.SHUT_WR)")
+        guest.do("c.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 6)")
         service.do("global c; c, _ = s.accept()")
         guest.move("n2")
         with pytest.raises(AssertionError, match="BrokenPipeError"):
             guest.ask("c.send(b'lost')")
         service.do("c.send(b'answer')")
-        assert guest.ask("c.recv(9)") == b"answer"
+        assert guest.ask("c.recv(9), c.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT)") == (b"answer", 6)
 
 
 @pytest.mark.thorough
