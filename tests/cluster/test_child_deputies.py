@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 from typing import Any
 
 import pytest
 
+from mig.kernel import procfs
+from tests.support.faults.helpers import helpers
 from tests.support.lab import split
 from tests.support.lab.helpers import Servant, Shell, migrate, servant
 from tests.support.waiting import PATIENCE
@@ -161,6 +164,26 @@ def test_the_terminal_signals_each_process_once(lab: Any) -> None:
     kill(lab, f"-- -{root}")
     assert "caught" not in shell.prompt()
     lab.wait_for(lambda: not lab.run("n1", f"pgrep -g {root}").stdout, "nothing is left")
+
+
+@pytest.mark.thorough
+def test_a_shell_gets_a_signal_before_it_sees_its_child_die_of_it(lab: Any) -> None:
+    """The deputies report a signal to their group in any order; here the shell's is last."""
+    shell = Shell(lab)
+    root = shell.start("bash -c 'echo pid $$; read x; for i in $(seq 20); do sleep 600 & done; sleep 601; echo went on'")
+    migrate(lab, root, "n2")
+    shell.type("go")
+    lab.wait_for(lambda: len(lab.run("n1", f"pgrep -g {root} -x sleep").stdout.split()) == 21, "all have deputies")
+    command, others = (lab.run("n1", ["pgrep", "-g", str(root), "-xf", f"sleep {s}"]).stdout.split() for s in (601, 600))
+    (agent,) = (h.pid for h in helpers(lab) if h.kind == "mig.agent.main" and h.guest == root and procfs.comm(h.pid) == "mig-agent")
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        for pids in (command, others, [str(root)]):
+            kill(lab, " ".join(pids))
+            lab.wait_for(lambda p=pids[-1]: ps(lab, p, "state pending") == "S 0000000000000000", "it has reported")
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    assert "went on" not in shell.prompt()
 
 
 NO_NEW_PRIVS = "assert ctypes.CDLL(None).prctl(38, 1, 0, 0, 0) == 0"

@@ -17,6 +17,7 @@ from mig import timeouts
 from mig.agent.children import spawn
 from mig.agent.children.group_monitor import GroupMonitor
 from mig.agent.children.signal_clock import SignalClock
+from mig.agent.children.signal_order import SignalOrder
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
@@ -83,7 +84,7 @@ class ChildDeputies:
         self._root_ids = (0, 0)
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
         self._monitor = GroupMonitor(self._on_group_signal)
-        self._duplicates = DuplicateFilter()
+        self._duplicates, self._order = DuplicateFilter(), SignalOrder()
 
     def _links(self) -> list[DeputyLink]:
         everyone = [self._owner.root(), self._monitor.deputy, *(child.deputy for child in self._children.values())]
@@ -378,7 +379,16 @@ class ChildDeputies:
             child.is_stopped = False
         # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
         if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
+            self._order.let_go_first(self._ancestors(child), s.sig)
             self._forward(pid, s.sig, s.pid, s.origin, is_direct=True)
+
+    def _ancestors(self, child: _Child) -> list[DeputyLink]:
+        """Return the deputies of the root and of the child's other ancestors, oldest first."""
+        line = [child]
+        while (parent := self._children.get(line[-1].process.ppid)) is not None and parent not in line:
+            line.append(parent)
+        everyone = [self._owner.root(), *(ancestor.deputy for ancestor in reversed(line[1:]))]
+        return [d for d in everyone if d is not None and d.deputy.sock.fileno() >= 0 and not d.gone.is_set()]
 
     def _on_group_signal(self, sig: int, sender: int, origin: Origin | None) -> None:
         for pid in self.processes.keys() - self.covered():

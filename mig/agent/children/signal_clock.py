@@ -74,12 +74,12 @@ class SignalClock:
             pause = min(POLL_S, 2 * pause)
             busy.intersection_update(self._deputies())
             for deputy in list(busy):
-                if (ticks := _busy_ticks(deputy.deputy.pid)) is None or ticks >= first.setdefault(deputy, ticks) + _FLOODED_TICKS:
+                if (ticks := busy_ticks(deputy.deputy.pid)) is None or ticks >= first.setdefault(deputy, ticks) + _FLOODED_TICKS:
                     busy.remove(deputy)
                 deputy.drain()
 
 
-def _busy_ticks(pid: int) -> int | None:
+def busy_ticks(pid: int) -> int | None:
     """Return the CPU time of a deputy in clock ticks, or None if it has nothing to report, or is stopped."""
     with contextlib.suppress(ProcessLookupError):
         pending, stat = procfs.status(pid).shd_pending, procfs.stat(pid)
