@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,6 +16,7 @@ import pytest
 from mig.homefs.node import CacheTimeouts
 from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.kernel.weak_disk import own_ext4
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("relay_build")]
@@ -288,8 +291,18 @@ def test_a_writer_at_home_that_outpaces_the_server_does_not_stall_the_guest(tmp_
                 link.unlink()
 
 
-def test_a_file_that_gets_the_inode_number_of_a_node_without_a_descriptor_is_another_file(tmp_path: Path) -> None:
+@pytest.fixture
+def own_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Temporary directories are made on it, so that other tests neither take nor free their inode numbers."""
+    with tempfile.TemporaryDirectory(prefix="mig-disk-") as above, own_ext4(tmp_path / "image", disk := Path(above, "disk")):
+        os.chmod(above, 0o755)
+        monkeypatch.setattr(tempfile, "tempdir", str(disk))
+        yield disk
+
+
+def test_a_file_that_gets_the_inode_number_of_a_node_without_a_descriptor_is_another_file(tmp_path: Path, own_disk: Path) -> None:
     with RelayedGuest.served(tmp_path, _FEW_DESCRIPTORS) as guest:
+        assert guest.here.stat().st_dev == own_disk.stat().st_dev
         _make(guest, *(fillers := [f"fill/{n}" for n in range(64)]))
         for n in range(40):
             (guest.here / f"old{n}").symlink_to("old")

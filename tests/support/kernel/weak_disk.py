@@ -6,14 +6,17 @@ and sends it writes and flushes like any other disk.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import socket
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from struct import Struct
 
 from mig.kernel import libc
+from tests.support.kernel.squashed import private_mounts
 
 BLOCK = 4096
 _IN, _OUT = Struct("=IIQQIIII"), Struct("=IiQ")
@@ -147,6 +150,21 @@ class WeakDisk:
         subprocess.run(["umount", self._own], check=True)
         os.waitpid(self.pid, 0)
         self._control.close()
+
+
+@contextlib.contextmanager
+def own_ext4(image: Path, where: Path) -> Iterator[None]:
+    """A new ext4 at ``where``, for this thread and its children.  Nobody else uses it, so it reuses a free inode number at once."""
+    where.mkdir()
+    image.touch()
+    os.truncate(image, 16 << 20)
+    subprocess.run(["mkfs.ext4", "-q", "-b", "4096", image], check=True)
+    with private_mounts():
+        mount(str(image), str(where))
+        try:
+            yield
+        finally:
+            subprocess.run(["umount", "--lazy", where], check=True)
 
 
 def mount(image: str, where: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import subprocess
@@ -17,11 +16,10 @@ from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
 from mig.kernel import syscalls
-from tests.support.kernel.homefs_host import Home
-from tests.support.kernel.squashed import private_mounts
+from tests.support.kernel.homefs_host import Home, served
 from tests.support.kernel.undo_log import log_directory
 from tests.support.kernel.undo_picture import picture
-from tests.support.kernel.weak_disk import mount
+from tests.support.kernel.weak_disk import mount, own_ext4
 from tests.support.waiting import until
 
 __all__ = ["log_directory"]
@@ -83,15 +81,7 @@ class Scene:
 
 @pytest.fixture
 def s(tmp_path: Path, log_directory: str) -> Iterator[Scene]:
-    image, disk = tmp_path / "image", tmp_path / "disk"
-    disk.mkdir()
-    image.touch()
-    os.truncate(image, 16 << 20)
-    subprocess.run(["mkfs.ext4", "-q", "-b", "4096", image], check=True)
-    with private_mounts(), contextlib.ExitStack() as held:
-        mount(str(image), str(disk))
-        held.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
-        held.callback((home := Home(here=str(tmp_path))).end)
+    with own_ext4(image := tmp_path / "image", tmp_path / "disk"), served(here=str(tmp_path)) as home:
         yield Scene(home, image, log_directory)
 
 
