@@ -11,9 +11,6 @@ from collections.abc import Iterable
 from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting
 
-LARGEST = 1 << 30
-"""Most bytes of memory for which the check ends before the restore does. A move with more is not checked."""
-
 
 async def begin(dumper: Dumper | None, saved: Iterable[Setting]) -> None:
     """Start the check. ``saved`` are the process attributes that go with the images."""

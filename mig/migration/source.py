@@ -392,7 +392,7 @@ class SourceBase(Freezer):
             cpu_s=self.guest_cpu_s(),
             realtime=time.time_ns(),
         )
-        if 0 < self._hideable <= flag_check.LARGEST:
+        if self._hideable:
             await flag_check.begin(self.dumper, self.forgotten)
 
     def guest_cpu_s(self) -> float:

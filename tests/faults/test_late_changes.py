@@ -122,3 +122,12 @@ def test_a_new_multicast_membership_prevents_the_move(faults: Faults, guest: Ser
     moved = migrate_during(faults, guest, "udp.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)")
     guest.do("udp.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, group)")
     assert "multicast membership" in moved.stderr, moved
+
+
+@pytest.mark.thorough
+def test_the_flags_of_a_large_process_are_verified_too(faults: Faults, guest: Servant) -> None:
+    guest.do("ballast = bytearray(b'x') * (1100 << 20)")
+    moved = migrate_during(faults, guest, "wipe_on_fork()", "n2", "--mode", "post-copy")
+    assert moved.returncode == 0, moved
+    guest.do("del ballast")
+    assert guest.ask("in_child()") == 0
