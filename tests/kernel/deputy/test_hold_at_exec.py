@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 LAUNCHER = """
 import os, signal, sys
-signal.signal(signal.SIGUSR1, lambda *a: print("handled", flush=True))
+signal.signal(signal.SIGUSR1, lambda *a: os.write(1, b"handled\\n"))  # print is not reentrant
 print("up", flush=True)
 sys.stdin.readline()
 os.execvp(sys.argv[1], sys.argv[1:])
