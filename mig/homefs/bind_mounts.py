@@ -13,7 +13,7 @@ import contextlib
 import os
 
 from mig.homefs.node import Node
-from mig.kernel import libc, mount_api, mounts
+from mig.kernel import libc, mount_api, mounts, openers
 
 
 def mount_id(fd: int) -> int:
@@ -40,7 +40,7 @@ def is_noexec(fd: int) -> bool:
 
 def may_be_trigger(node: Node) -> bool:
     """Return whether the node may be the placeholder of an automount: of autofs, or of a nested export of NFS or CIFS."""
-    return node.is_on_autofs or (node.is_remote and not node.regular and libc.is_automount(node.fd))
+    return node.filesystem == openers.AUTOFS or (node.is_remote and not node.regular and libc.is_automount(node.fd))
 
 
 def choose_alias(aliases: list[Node], fd: int, parent: int, name: bytes) -> Node | None:

@@ -223,8 +223,7 @@ class Channel:
         """Execute a request that the host's relay has reported as successful.  If it fails, end the mount by raising ``EOFError``."""
         try:
             if op in (p.SETLK, p.SETLKW):
-                credentials.become(0, 0)
-                self._home.operations.locks.set_delegated(r.node, r.body)
+                self._home.operations.locks.set_delegated(r.node, r.body, partial(credentials.become, 0, 0))
             elif op in (p.WRITE, p.SETATTR):
                 self._become_guest(r.uid, gid, credentials)
                 self._home.operations.table[op](r)

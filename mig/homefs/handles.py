@@ -57,7 +57,7 @@ class OpenFile:
         return done
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class DirEntry:
     """A directory entry; ``next`` is the directory offset of the following one."""
 

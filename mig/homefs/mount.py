@@ -294,7 +294,7 @@ class Mount:
 
     def is_coherent(self) -> bool:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
-        return self._changes.is_caught_up() and not self.invalidator.waiting and not self.renames.are_pending
+        return self._changes.catch_up() and not self.invalidator.waiting and not self.renames.are_pending
 
     def postpone_changes(self, own: Collection[NameChange] = ()) -> bool:
         """Return whether no name has changed but ``own``, and the host has applied all invalidations.  :meth:`process_changes` must
@@ -335,8 +335,7 @@ class Mount:
 
     def process_changes(self) -> None:
         """Process pending change events, so that the next request takes them into account."""
-        if not self._changes.is_caught_up():
-            self._changes.catch_up()
+        self._changes.catch_up()
 
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer`` once the host has processed the invalidations for all changes at home so far.  ``locked``: see
@@ -367,6 +366,10 @@ class Mount:
             return self.invalidator.after_entries(forgotten, ARRIVED_S, partial(self.invalidator.after, forgotten))
         self.invalidator.after(forgotten, locked=locked)
 
+    def is_own_write(self, key: Key, name: bytes) -> bool:
+        """Return whether the event of a write to the file ``key``, or to ``name`` in this directory, needs no invalidation."""
+        return (node := self.nodes.just_written(key, name)) is not None and (bool(name) or not self._host_cache.tracks(node.id))
+
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
         return [message for node in self.nodes.aliases(directory) for message in self._stale(node, name, renamed=renamed, added=added)]
@@ -375,8 +378,9 @@ class Mount:
         missing = self._host_cache.stale_directory(node.id) if renamed or not name else []
         if added or not name:
             missing += self._host_cache.stale_names(node.id, name)
+        if (added or not name) and node.negative_until:
             self.nodes.negatives.break_leases([node])
-            if name and node.negative_until and self.operations.expires_only:
+            if name and self.operations.expires_only:
                 self.nodes.negatives.note_added(node, name)
                 missing.append(invalidate.stale_file(node.id, attributes_only=True))  # without any message, nothing would be sent
         stale = self.nodes.stale(node.id, name, renamed=renamed)

@@ -93,16 +93,15 @@ class NameOperations:
     def unlink(self, r: Request) -> bytes:
         name = component(r.body)
         is_known = self.nodes.cached_child(r.node, name)  # or the host needs an invalidation for the file that loses a link
-        with self.nodes.renaming((r.node, name)):
-            os.unlink(name, dir_fd=(directory := self.nodes.own(r.node)).fd)
+        directory = self.nodes.own(r.node)
+        self.nodes.change_names(partial(os.unlink, name, dir_fd=directory.fd), (r.node, name))
         if is_known:
             r.changes = ((directory.key, inotify.IN_DELETE, name),)
         return b""
 
     def rmdir(self, r: Request) -> bytes:
         name = component(r.body)
-        with self.nodes.renaming((r.node, name)):
-            os.rmdir(name, dir_fd=self.nodes.own(r.node).fd)
+        self.nodes.change_names(partial(os.rmdir, name, dir_fd=self.nodes.own(r.node).fd), (r.node, name))
         return b""
 
     def rename(self, r: Request) -> bytes:
@@ -118,8 +117,8 @@ class NameOperations:
         source, target = (r.node, old), (new_parent, new)
         moves = [(source, target), (target, source)] if flags & RENAME_EXCHANGE else [(source, target)]
         moved, replaced = self.nodes.dentry(*source), self.nodes.dentry(*target)
-        with self.nodes.renaming(source, target, moves=moves):
-            syscalls.renameat2(self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
+        rename = partial(syscalls.renameat2, self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
+        self.nodes.change_names(rename, source, target, moves=moves)
         self.nodes.renamed(new_parent, new, moved)
         if flags & RENAME_EXCHANGE:
             self.nodes.renamed(r.node, old, replaced)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from mig.homefs import protocol as p
 from mig.kernel.syscalls import FileIds
@@ -29,26 +31,18 @@ CTIME, MODSIZE = 1, 2
 """What a host's kernel drops of a file's cached attributes at a rename or unlink, and at a write.  MODSIZE includes the ctime."""
 Version = tuple[int, int, int]
 """A file's mtime, ctime and size."""
+_VERSION, _PASSABLE = ("st_mtime_ns", "st_ctime_ns", "st_size"), ("st_mode", "st_uid", "st_gid")
 
-
-def version(st: os.stat_result) -> Version:
-    """Return the attributes by which a change of the file is detected."""
-    return st.st_mtime_ns, st.st_ctime_ns, st.st_size
-
-
-def passable(st: os.stat_result) -> tuple[int, int, int]:
-    """Return the attributes that decide who may search a directory: mode, owner and group."""
-    return st.st_mode, st.st_uid, st.st_gid
-
-
-def ownership(st: os.stat_result) -> tuple[int, int, int, int]:
-    """Return the attributes that a write leaves alone: mode, owner, group and number of links."""
-    return st.st_mode, st.st_uid, st.st_gid, st.st_nlink
+version: Callable[[os.stat_result], Version] = attrgetter(*_VERSION)
+"""Return the attributes by which a change of the file is detected."""
+passable: Callable[[os.stat_result], tuple[int, int, int]] = attrgetter(*_PASSABLE)
+"""Return the attributes that decide who may search a directory."""
+_state = attrgetter("st_dev", "st_ino", "st_nlink", *_VERSION, *_PASSABLE)
 
 
 def is_unchanged(before: os.stat_result, now: os.stat_result) -> bool:
     """Return whether two results of stat(2) show the same file in the same state."""
-    return os.path.samestat(before, now) and version(before) == version(now) and ownership(before) == ownership(now)
+    return bool(_state(before) == _state(now))
 
 
 def settled(v: Version) -> Version | None:
@@ -95,9 +89,9 @@ class Node:
     used: int = 0
     birth: int = p.UNKNOWN_BIRTH  # until the host asks for birth times
     identity: bytes = b""  # since its descriptor was closed: what tells it from a later file with its inode number
+    filesystem: int = 0  # its magic number
     is_remote: bool = False  # on a network or FUSE file system
     is_on_nfs: bool = False
-    is_on_autofs: bool = False
     is_transient: bool = False  # its descriptor: mig.homefs.nfs
     user: FileIds | None = None  # for a server that squashes root: the credentials of its last open, or on NFS of a lookup while closed
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
@@ -148,16 +142,13 @@ class CacheTimeouts:
         """Return the timeout of the attributes of ``node``."""
         return self.installed_s if node.is_installed else self.stable_s if node.stable else self.attr_s
 
-    def _timeout(self, node: Node, *, keep: bool) -> tuple[int, int]:
-        return divmod(int(self.of_attributes(node) * S), S) if keep else (0, 0)
-
     def entry(self, node: Node, st: os.stat_result, *, name_s: float, keep: bool) -> bytes:
         """Pack struct fuse_entry_out.  The host may cache the entry for ``name_s`` seconds, and with ``keep`` the attributes."""
         es, en = divmod(int(name_s * S), S)
-        as_, an = self._timeout(node, keep=keep)
+        as_, an = divmod(int(self.of_attributes(node) * S), S) if keep else (0, 0)
         return p.ENTRY_OUT.pack(node.id, node.birth, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 
     def attributes(self, node: Node, st: os.stat_result, *, keep: bool, back_ns: int = 0) -> bytes:
         """Pack struct fuse_attr_out.  ``keep`` lets the host cache it; ``back_ns`` is subtracted from the mtime."""
-        timeout = self._timeout(node, keep=keep)
+        timeout = divmod(int(self.of_attributes(node) * S), S) if keep else (0, 0)
         return p.ATTR_OUT.pack(*timeout, 0) + pack_attr(node.number, st, back_ns, self.hidden.get(node.key, 0))

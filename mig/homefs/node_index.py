@@ -183,7 +183,7 @@ class NodeIndex:
             node.regular, node.socket, node.host_size = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode), st.st_size
             self._next += 1
         if (above := self.by_id.get(parent)) is not None and above.key[0] == key[0]:
-            node.is_remote, node.is_on_nfs, node.is_on_autofs = above.is_remote, above.is_on_nfs, above.is_on_autofs
+            node.filesystem, node.is_remote, node.is_on_nfs = above.filesystem, above.is_remote, above.is_on_nfs
         else:
             _classify(node)
         node.identity = identity.lasting(node, fd) if node.is_on_nfs else b""
@@ -339,8 +339,7 @@ class NodeIndex:
 
 
 def _classify(node: Node) -> None:
-    kind = openers.filesystem(node.fd)
-    node.is_on_autofs = kind == openers.AUTOFS
+    node.filesystem = kind = openers.filesystem(node.fd)
     node.is_remote, node.is_on_nfs = kind in openers.REMOTE, kind == openers.NFS
 
 

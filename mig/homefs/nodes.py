@@ -68,8 +68,9 @@ class NodeTable(CachedMetadata):
         """Return the directory in which a name is about to be looked up or created, and watch it for changes.  Raises like :meth:`own`
         and :meth:`check_not_stale`.
         """
-        self.check_not_stale(self.own(node_id))
-        return self.watched(node_id)
+        self.check_not_stale(node := self.own(node_id))
+        self._changes.watch(node.key, node.fd)
+        return node
 
     def watched(self, node_id: int) -> Node:
         """Return and watch a directory like :meth:`directory`, without checking for stale entries."""
@@ -198,10 +199,9 @@ class NodeTable(CachedMetadata):
                 self._found_on_nfs(node)
             node.used, node.lacks_atime, node.birth = self._tick, False, birth
             node.is_code = node.regular and is_code(name, self._names_above(node))
-            node.stable = self._is_stable(node, st)
-            node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
+            self._classify(node, st)
             installed.classify(node, self.by_id.get(parent), st)
-            keep = self._grant_attributes(node, st, self._mode_of(node), until)
+            keep = self._grant_attributes(node, st, self._mode_of(node) if node.handles else None, until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
@@ -305,17 +305,18 @@ class NodeTable(CachedMetadata):
         """Return whether inotify watches the node ``directory``.  If not, the host may cache nothing of it."""
         return (node := self.by_id.get(directory)) is not None and self._changes.is_watched(node.key)
 
-    def _is_stable(self, node: Node, st: os.stat_result) -> bool:
+    def _classify(self, node: Node, st: os.stat_result) -> None:
+        """Decide whether the host may cache the entry of ``node`` for longer, and its attributes too."""
+        is_reported = self._reports_all(node.parent)
         if stat.S_ISDIR(st.st_mode):
-            return self._reports_all(node.parent) and self._changes.reports_all(node.key)
-        is_lasting = stat.S_ISLNK(st.st_mode) or node.is_code
-        return is_lasting and st.st_nlink == 1 and self._is_in_watched_directory(node)
+            node.stable = node.has_stable_name = is_reported and self._changes.reports_all(node.key)
+            return
+        is_reported = is_reported and node.key[0] == self.by_id[node.parent].key[0]
+        node.stable = is_reported and st.st_nlink == 1 and (node.is_code or stat.S_ISLNK(st.st_mode))
+        node.has_stable_name = node.stable or (node.regular and is_reported)
 
     def _reports_all(self, directory: int) -> bool:
         return self.has_stable_nodes and (above := self.by_id.get(directory)) is not None and self._changes.reports_all(above.key)
-
-    def _is_in_watched_directory(self, node: Node) -> bool:
-        return self._reports_all(node.parent) and node.key[0] == self.by_id[node.parent].key[0]
 
     def attributes(self, node_id: int, *, to_read: bool = False, is_applied: bool = False) -> bytes:
         """Return the reply to GETATTR.  ``to_read``: the host's kernel is revalidating before a read, and no program sees the reply.

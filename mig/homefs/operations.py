@@ -230,7 +230,7 @@ class Operations(NameOperations):
         r.node = p.U64.unpack_from(entry)[0]
         node = self.nodes.get(r.node)
         if node.regular:
-            self._sharing.created(node.key, fd, wanted)
+            self._sharing.created(node, fd, wanted)
         if r.changes:  # its fresh timestamps are the guest's own, so the event of its close needs no invalidation
             node.changed = time.monotonic()
         size = p.ATTR.unpack_from(entry, p.ENTRY_OUT.size)[1]
@@ -244,7 +244,7 @@ class Operations(NameOperations):
         self.nodes.check_not_stale(node)
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
-        fd = self._sharing.open(node.key, path, mode)
+        fd = self._sharing.open(node, path, mode)
         if mode & os.O_TRUNC:
             node.host_size, node.has_shrunk = 0, False
             self.nodes.changed(node.id)
@@ -271,13 +271,13 @@ class Operations(NameOperations):
     def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int, size: int = 0) -> bytes:
         node.handles += 1
         if node.regular and not reply & p.FOPEN_KEEP_CACHE:  # an overlay may have copied it up
-            node.has_timestamps = openers.has_timestamps(fd)
+            node.has_timestamps = openers.has_timestamps(fd, node.filesystem)
         if flags & os.O_APPEND and (flags & os.O_WRONLY or (flags & os.O_RDWR and self.maps_direct)):
             # bypass the host's page cache, which splits writes, and does not know the end of a file to which others append too
             reply = p.FOPEN_DIRECT_IO
-        if node.regular and _to_be_bound(r, flags):
+        if r.uid == 0 and node.regular and _to_be_bound(r, flags):
             reply = p.FOPEN_DIRECT_IO
-        if generated := node.regular and not r.changes and _is_generated(node, fd, flags):
+        if generated := node.regular and node.filesystem not in openers.OWN and not r.changes and _is_generated(node, fd, flags):
             reply = p.FOPEN_DIRECT_IO  # the page cache reads no further than the size
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # closing this file must not release locks
@@ -288,10 +288,10 @@ class Operations(NameOperations):
         if node.is_remote:
             node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
-        opened.is_restored = self.arrival.is_surely_restoring(r.uid)
-        opened.is_renumbered = self.arrival.is_restoring(r.uid) and self.arrival.is_renumbered
-        if self.arrival.is_leaving_home(r.uid):
-            self._check_number(node, fd, flags)
+        if self.arrival.is_restoring(r.uid):
+            opened.is_restored, opened.is_renumbered = self.arrival.is_surely_restoring(r.uid), self.arrival.is_renumbered
+            if self.arrival.is_leaving_home(r.uid):
+                self._check_number(node, fd, flags)
         handle = self.handles.add(opened, p.ORDERED_HANDLE * node.is_on_nfs)
         if size > node.host_size:
             self.nodes.growth.opened(node, opened, size)
@@ -410,7 +410,7 @@ class Operations(NameOperations):
         return b""
 
     def _release(self, node_id: int, number: int) -> None:
-        if (f := self.handles.files.get(number)) is not None:
+        if (f := self.handles.files.get(number)) is not None and self._sharing.is_remote(f.key):
             with contextlib.suppress(OSError):  # no descriptor is left; the file must be closed all the same
                 self._write_to_server(f)  # a mapping outlasts the last FLUSH
         self.locks.release(number)
@@ -465,9 +465,9 @@ class Operations(NameOperations):
 
 def _is_generated(node: Node, fd: int, flags: int) -> bool:
     """Whether a regular file lies in sysfs, a cgroup file system or another one that stores nothing."""
-    if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks or (kind := openers.filesystem(fd)) in openers.OWN:
+    if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks:
         return False
-    if kind in openers.REMOTE and (st.st_size or flags & os.O_ACCMODE):
+    if node.is_remote and (st.st_size or flags & os.O_ACCMODE):
         return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
     return not os.fstatvfs(fd).f_blocks
 

@@ -19,7 +19,7 @@ IN_CLOSE_NOWRITE, IN_MOVE_SELF, IN_ALL_EVENTS = 0x10, 0x800, 0xFFF
 IN_ONLYDIR, IN_EXCL_UNLINK, IN_MASK_ADD, IN_ISDIR, IN_ONESHOT = 0x1000000, 0x4000000, 0x20000000, 0x40000000, 0x80000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
-_BUFFER, _LONGEST = 65536, _EVENT.size + 256
+_BUFFER, _LONGEST = 4096, _EVENT.size + 256
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -45,22 +45,19 @@ class Watcher:
 
         Raises ``OSError``: ``ENOSPC`` at fs.inotify.max_user_watches, or ``EACCES``.
         """
-        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), ctypes.c_uint32(mask)))
+        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), mask))
         if watch < 0:
             oserror("inotify_add_watch", path)
         return watch
 
-    def pending(self) -> int:
-        """Return how many calls of :meth:`read` are sure to get all events that are queued now."""
-        size = int.from_bytes(fcntl.ioctl(self.fd, termios.FIONREAD, b"\0\0\0\0"), sys.byteorder)
-        return -(-size // (_BUFFER - _LONGEST))
-
     def read(self) -> list[Event]:
-        """Return the queued events without blocking."""
+        """Return at least the events that are queued now, without blocking."""
         try:
             data = os.read(self.fd, _BUFFER)
         except BlockingIOError:
             return []
+        if len(data) > _BUFFER - _LONGEST and (rest := int.from_bytes(fcntl.ioctl(self.fd, termios.FIONREAD, bytes(4)), sys.byteorder)):
+            data += os.read(self.fd, rest)
         out, at = [], 0
         while at < len(data):
             watch, mask, _, length = _EVENT.unpack_from(data, at)

@@ -101,9 +101,12 @@ def filesystem(fd: int) -> int:
     return buffer[0] & 0xFFFFFFFF
 
 
-def has_timestamps(fd: int) -> bool:
-    """Return whether the first store through a new mapping changes the mtime of the open file ``fd``, as it does on a disk."""
-    kind = OWN.get(filesystem(fd))
+def has_timestamps(fd: int, magic: int = 0) -> bool:
+    """Return whether the first store through a new mapping changes the mtime of the open file ``fd``, as it does on a disk.
+
+    ``magic`` is the result of :func:`filesystem`, if the caller has it.
+    """
+    kind = OWN.get(magic or filesystem(fd))
     if kind != "overlay":
         return kind not in ("tmpfs", "ramfs")
     try:
@@ -190,9 +193,14 @@ class Openers:
         if _libc.fanotify_mark(self.fd, FAN_MARK_ADD, mask, AT_FDCWD, os.fsencode(path)) < 0:
             oserror("fanotify_mark", path)
 
-    def forget(self, path: str) -> None:
-        """Stop watching this file. Events that are already queued are still delivered, and still need an answer."""
-        _libc.fanotify_mark(self.fd, FAN_MARK_REMOVE, FAN_OPEN_PERM | FAN_CLOSE, AT_FDCWD, path.encode())
+    def watch_open(self, fd: int, mask: int = FAN_OPEN_PERM | FAN_CLOSE) -> None:
+        """Like :meth:`watch` for an open file, which saves a path walk. ``fd`` must not be ``O_PATH``."""
+        if _libc.fanotify_mark(self.fd, FAN_MARK_ADD, mask, fd, None) < 0:
+            oserror("fanotify_mark")
+
+    def forget(self, fd: int) -> None:
+        """Stop watching this open file. Events that are already queued are still delivered, and still need an answer."""
+        _libc.fanotify_mark(self.fd, FAN_MARK_REMOVE, FAN_OPEN_PERM | FAN_CLOSE, fd, None)
 
     def read(self) -> list[Event]:
         """Return the queued events without blocking. Raises ``OSError`` if one is lost."""

@@ -90,6 +90,8 @@ class BlockedOpens:
         """Report the opens that have overtaken a late write to the file ``key``, by a descriptor with these ``flags``."""
         with self._lock:
             self._writing, self._progress_at = self._writing - 1, time.monotonic()
+            if not self._is_released:
+                return
             early = [blocked for blocked, is_released in self._is_released.items() if is_released and blocked.file.key == key]
             for blocked in early:
                 del self._is_released[blocked]

@@ -80,7 +80,9 @@ class CachedEntries:
 
     def other_spellings(self, directory: int, name: bytes) -> list[bytes]:
         """Return the recorded names that are the same entry as ``name`` if ``directory`` ignores case."""
-        found = list(self._spellings.get(folded := (directory, _fold(name)), ()))
+        if (folded := (directory, _fold(name))) not in self._spellings and folded[1] == name:
+            return []
+        found = list(self._spellings.get(folded, ()))
         return [other for other in found + [folded[1]] * (folded in self._names) if other != name]
 
     def mark_stale(self, name: Name) -> set[int]:

@@ -21,6 +21,8 @@ from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
 from mig.homefs.special.code_files import is_code
 from mig.kernel.timestamps import SETTLE_NS
 
+_SET_ID = stat.S_ISUID | stat.S_ISGID
+
 
 class StaleEntryError(OSError):
     """The host may have reached a node through a stale directory entry.  The entry must be invalidated before the host gets ESTALE."""
@@ -155,21 +157,22 @@ class CachedMetadata(NodeIndex):
         """Return the nodes of the file ``key`` of which the host may have cached pages or attributes."""
         return [node.id for node in self.aliases(key) if node.read or node.attrs_until]
 
-    @contextlib.contextmanager
-    def renaming(self, *names: Name, moves: Sequence[tuple[Name, Name]] = ()) -> Iterator[None]:
-        """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation.
+    def change_names(self, call: Callable[[], None], *names: Name, moves: Sequence[tuple[Name, Name]] = ()) -> None:
+        """Make the ``call`` that unlinks or renames ``names`` for the guest itself, for which its host needs no invalidation.
 
         ``moves`` has the old and new name of each entry that the host's kernel moves, with its timeout.  The new name is recorded first,
         because home may change it as soon as it exists.
         """
+        were, files, moved = {}, [], dict(moves)
         with self._lock:
-            were = {name: self._entries.withdraw(name) for name in names}
-            files = [self._loses_name(name, is_moved=any(name == old for old, _ in moves)) for name in names]
+            for name in names:
+                were[name] = self._entries.withdraw(name)
+                files.append(self._loses_name(name, is_moved=name in moved))
             for old, new in moves:
                 if (was := were[old]) is not None:
                     self._entries.restore(new, (max(time.monotonic() + self._longest_entry_s, was[0]), was[1]))
         try:
-            yield
+            call()
         except OSError:
             with self._lock:
                 for name, was in were.items():
@@ -251,6 +254,15 @@ class CachedMetadata(NodeIndex):
             out += self._stale_entry(directory, other, renamed=True)
         return out
 
+    def just_written(self, key: tuple[int, int], name: bytes) -> Node | None:
+        """Return the file ``key``, or that called ``name`` in this directory, if the host has just dropped all that a write can change."""
+        node = None if key in self._aliases else self._by_key.get(key)
+        if name and node is not None:
+            node = self.by_id.get(self._entries.node((node.id, name)))
+        if node is None or not node.regular or node.dropped != MODSIZE or node.is_overtaken or node.sent_ownership[0] & _SET_ID:
+            return None
+        return node if time.monotonic() - node.changed < SETTLE_NS / S else None
+
     def other_spellings(self, directory: int, name: bytes) -> list[bytes]:
         """Return the names that the host may have cached for the entry ``name`` too, if ``directory`` ignores case."""
         with self._lock:
@@ -321,7 +333,7 @@ class CachedMetadata(NodeIndex):
         if not node.attrs_until:  # expiry here proves nothing: the host's timeout starts only when the reply arrives
             return []
         is_same = st is not None and node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership
-        if is_same and st is not None and not node.is_overtaken and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
+        if is_same and st is not None and not node.is_overtaken and (now - node.changed < SETTLE_NS / S or settled(version(st))):
             return []  # unchanged since it was sent, or changed by the guest itself
         node.attrs_until, node.is_overtaken = 0.0, False
         return [stale_file(node.id, attributes_only=True)]

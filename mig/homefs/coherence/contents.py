@@ -14,7 +14,6 @@ after the mark and ends before it, provided that its event waits for the lock un
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
@@ -31,7 +30,7 @@ from mig.homefs.coherence.event_thread import EventThread
 from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
 from mig.homefs.coherence.find_openers import Found, OpenerScanner
 from mig.homefs.guest import Key
-from mig.homefs.node import Version
+from mig.homefs.node import Node, Version
 from mig.homefs.special.programs import RunningPrograms, is_binary
 from mig.homefs.threads import Once
 from mig.kernel import openers, procfs
@@ -75,7 +74,6 @@ class SharingTracker:
         self.blocked = blocked
         self._uses: dict[Key, FileState] = {}
         self._fds: dict[int, tuple[FileState, bool]] = {}
-        self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
         self._probing = threading.Lock()  # no other lock is taken under it
         self._pid, self._copies = os.getpid(), copies
@@ -89,13 +87,13 @@ class SharingTracker:
 
     # -- for the guest ---------------------------------------------------------------------------------------------------------------
 
-    def open(self, key: Key, path: str, flags: int) -> int:
+    def open(self, node: Node, path: str, flags: int) -> int:
         """Open an existing regular file like ``os.open``, and start tracking it."""
         writes = bool(flags & (os.O_ACCMODE | os.O_TRUNC))
-        use = self._begin(key, writes=writes)
+        use = self._begin(node, writes=writes)
         try:
             if use.users == 1:
-                self._changes.files.report_opens(key, path, on=False)
+                self._changes.files.report_opens(node.key, path, on=False)
             if writes and use.writers == 1:
                 self._about_to_write(use, path)
             fd = os.open(path, flags)  # without the lock: our own thread has to allow it
@@ -109,10 +107,10 @@ class SharingTracker:
             self._may_be_mapped(use, fd)
         return fd
 
-    def created(self, key: Key, fd: int, flags: int) -> None:
+    def created(self, node: Node, fd: int, flags: int) -> None:
         """Start tracking ``fd``, which was opened with O_CREAT."""
         writes = bool(flags & os.O_ACCMODE)
-        use = self._begin(key, writes=writes)
+        use = self._begin(node, writes=writes)
         if writes and use.writers == 1:
             self._watch(use, fd, maybe_others=lambda: not openers.is_only_one(fd))
         self._register(use, fd, writes=writes)
@@ -136,8 +134,10 @@ class SharingTracker:
                 if use.users > 1:
                     self._settle(use)  # move the lease to another descriptor first
                 if duplicated or use.watched:  # it would outlast this descriptor, or the mark
-                    with contextlib.suppress(BlockingIOError):  # the kernel has ended it after lease-break-time
+                    try:
                         openers.drop_lease(fd)
+                    except BlockingIOError:
+                        pass  # the kernel has ended it after lease-break-time
             if use.users == 1:
                 self._forget(use, fd)
         os.close(fd)
@@ -184,7 +184,7 @@ class SharingTracker:
 
     def is_remote(self, key: Key) -> bool:
         """Return whether a file that the guest has open lies on a network file system."""
-        return self._remote.get(key[0], False)
+        return (use := self._uses.get(key)) is not None and use.is_remote
 
     def is_watched(self, key: Key) -> bool:
         """Return whether opens of the file at home wait for the server's permission."""
@@ -230,7 +230,6 @@ class SharingTracker:
     def set_guest(self, guest: int) -> None:
         """Serve another guest, whose deputy has this PID.  No file may be open."""
         self._scanner.set_guest(guest)
-        self._remote.clear()
 
     def end(self) -> None:
         """Stop the event thread and unblock all processes at home that wait in open(2)."""
@@ -239,11 +238,11 @@ class SharingTracker:
 
     # -- our own descriptors ---------------------------------------------------------------------------------------------------------
 
-    def _begin(self, key: Key, *, writes: bool) -> FileState:
+    def _begin(self, node: Node, *, writes: bool) -> FileState:
         with self._lock, self._probing:
-            use = self._uses.get(key)
+            use = self._uses.get(node.key)
             if use is None:
-                use = self._uses[key] = FileState(key)
+                use = self._uses[node.key] = FileState(node.key, is_remote=node.is_remote, knowable=not node.is_remote)
             use.users += 1
             use.writers += writes
             use.written |= writes
@@ -255,11 +254,11 @@ class SharingTracker:
         with self._probing:
             if (use := self._uses.get(key)) is not None:
                 return use.undisturbed
-            self._events.watch(path := f"/proc/self/fd/{fd}", openers.FAN_OPEN_PERM)
+            self._events.watch_open(fd, openers.FAN_OPEN_PERM)
             try:
                 return openers.has_no_writer(fd)
             finally:
-                self._events.forget(path)
+                self._events.forget(fd)
 
     def _about_to_write(self, use: FileState, path: str) -> None:
         """Switch from the lease, which an open for writing breaks, to fanotify events, and check for earlier writers."""
@@ -285,14 +284,14 @@ class SharingTracker:
         """Watch opens of the file ``fd`` with fanotify.  ``maybe_others`` then tells whether another process may already have it open."""
         with self._lock:
             # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
-            if use.watched or self._events is None or openers.filesystem(fd) in openers.REMOTE:
+            if use.watched or self._events is None or use.is_remote:
                 return
             try:
-                self._events.watch(f"/proc/self/fd/{fd}")
+                self._events.watch_open(fd)
                 use.watched, use.writing, use.found = True, 0, UNKNOWN if maybe_others() else 0
             except OSError as e:
                 log.debug("cannot watch for other users of this file: %s", e)
-                self._events.forget(f"/proc/self/fd/{fd}")
+                self._events.forget(fd)
         if use.found:
             use.scanned_at = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
             self._scan(use, after_s=GATHER_S)
@@ -309,7 +308,7 @@ class SharingTracker:
 
     def _forget(self, use: FileState, fd: int) -> None:
         if use.watched and self._events is not None:
-            self._events.forget(f"/proc/self/fd/{fd}")
+            self._events.forget(fd)
             use.watched = False
 
     def _register(self, use: FileState, fd: int, *, writes: bool) -> None:
@@ -317,11 +316,6 @@ class SharingTracker:
             self._fds[fd] = use, writes
             if not writes:
                 use.readers.add(fd)
-            device = use.key[0]
-            if device not in self._remote:
-                self._remote[device] = openers.filesystem(fd) in openers.REMOTE
-            if self._remote[device]:
-                use.knowable = False
             self._settle(use)
             if not use.undisturbed:
                 self._changes.files.has_no_lease(use.key)

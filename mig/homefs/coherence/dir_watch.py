@@ -29,7 +29,8 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 _ADDED = inotify.IN_CREATE | inotify.IN_MOVED_TO
 _UNIQUE = inotify.NAMES | inotify.IN_MOVE_SELF | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
 """The events that say more than that something has changed."""
-_OF_FILES = inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
+_WRITES = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE
+_OF_FILES = _WRITES | inotify.IN_ATTRIB
 _MAX_POSTPONED = 64
 
 NameChange = tuple[Key, int, bytes]
@@ -39,6 +40,7 @@ NameChange = tuple[Key, int, bytes]
 class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
+    def is_own_write(self, key: Key, name: bytes) -> bool: ...
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]: ...
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
     def moved(self, directory: Key) -> None: ...
@@ -64,17 +66,19 @@ class DirectoryWatcher:
         self._is_dirty = False
         self._postponed: list[inotify.Event] = []  # read, but not processed
         self.checked_at = 0.0
-        """When a request last checked for events (monotonic)."""
+        """When events were last checked for (monotonic)."""
         self.was_irrelevant = False
         """Whether the last batch of events needed no invalidation."""
         self.batches = 0
         """The number of batches of events whose invalidations have been sent."""
-        self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
-        self._mounted.register(self._mount_table, select.POLLPRI)
+        self._notifications = 0  # how often invalidations have been sent
+        self._mount_table, self._ready = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
+        self._ready.register(self._mount_table, select.POLLPRI)
         self.mount_point_names = bind_mounts.mount_point_names(self._mount_table)
         """The last components of the paths of all mount points."""
         try:
             self._watcher = inotify.Watcher()
+            self._ready.register(self._watcher.fd, select.POLLIN)
         except OSError as e:
             log.warning("without inotify, the guest's host caches no names and attributes, which is slow: %s", e)
         self.files = FileWatches(self._watcher)
@@ -130,24 +134,14 @@ class DirectoryWatcher:
             del self._directories[directory]
             self._reliable.discard(directory)
 
-    def is_caught_up(self) -> bool:
-        """Return whether no event is pending or being processed."""
-        self.checked_at = time.monotonic()
-        return self._watcher is None or not (self._watcher.pending() or self._lock.locked() or self._postponed)
-
     def postpone(self, own: Collection[NameChange] = ()) -> bool:
         """Read the pending events, and return whether they are exactly ``own``, apart from changes to files that keep their names.
 
         The caller must call :meth:`catch_up` soon, because :attr:`fd` no longer shows them.
         """
-        self.checked_at = time.monotonic()
         with self._lock:
-            if self._watcher is None or self._mount_table_changed():
-                return False
-            if reads := self._watcher.pending():
-                self._set_dirty()
-                self._postponed += self._watcher.read()
-            if reads > 1 or len(self._postponed) > _MAX_POSTPONED:
+            before = self._notifications
+            if self._watcher is None or len(self._read(self._watcher)) > _MAX_POSTPONED or self._notifications != before:
                 return False
             found = []
             for watch, mask, name in self._postponed:
@@ -158,49 +152,43 @@ class DirectoryWatcher:
                     found.append((directory, mask, name))
             return found == list(own)
 
-    def catch_up(self) -> None:
-        """Process the events that are pending now and send their invalidations, without waiting for acknowledgement.
+    def catch_up(self) -> bool:
+        """Process the events that are pending now, and return whether they needed no invalidation.  Waits for no acknowledgement.
 
         The queue need not be empty afterwards: a program at home may write faster than its events are processed.
         """
-        if self._watcher is None:
-            return
+        before = self._notifications
         with self._lock:  # also waits for a thread that has read events and not sent their invalidations yet
-            self._mount_table_changed()
-            if self._process_pending(self._watcher):
-                self._process_pending(self._watcher)  # the ends of the watches that those events have removed
+            if self._watcher is not None and self._read(self._watcher):
+                removed = self.files.removed
+                self._process()
+                if self.files.removed != removed and self._read(self._watcher):  # the end of a watch is an event too
+                    self._process()
+            return self._notifications == before
 
-    def _process_pending(self, watcher: inotify.Watcher) -> bool:
-        """Return whether there were events.  Needs the lock."""
-        if self._postponed:
-            try:
-                self._process(self._postponed)
-            finally:  # only now, because is_caught_up may have tested the lock before it was taken
-                self._postponed = []
-        for _ in range(reads := watcher.pending()):
-            self._set_dirty()
-            self._process(watcher.read())
-        return reads > 0
+    def _read(self, watcher: inotify.Watcher) -> list[inotify.Event]:
+        """Return all unprocessed events.  A mount or unmount, which inotify does not report, invalidates everything.  Needs the lock."""
+        self.checked_at = time.monotonic()
+        for fd, _ in self._ready.poll(0):
+            if fd == self._mount_table:
+                self.mount_point_names = bind_mounts.mount_point_names(self._mount_table)
+                for mount in self._mounts():
+                    mount.send_invalidations(mount.all_stale())
+                self._notifications += 1
+                continue
+            if not self._is_dirty:
+                self._is_dirty = True
+                os.eventfd_write(self.dirty, 1)
+            self._postponed += watcher.read()
+        return self._postponed
 
-    def _process(self, events: list[inotify.Event]) -> None:
-        mounts = list(self._mounts())
+    def _process(self) -> None:
+        events, self._postponed, mounts = self._postponed, [], list(self._mounts())
         for mount, stale in zip(mounts, self._invalidations(mounts, events), strict=True):
             if stale:
                 mount.send_invalidations(dict.fromkeys(stale))
+                self._notifications += 1
         self.batches += 1
-
-    def _mount_table_changed(self) -> bool:
-        """Invalidate everything after a mount or unmount, for which inotify reports nothing, and return whether there was one."""
-        if is_changed := bool(self._mounted.poll(0)):
-            self.mount_point_names = bind_mounts.mount_point_names(self._mount_table)
-            for mount in self._mounts():
-                mount.send_invalidations(mount.all_stale())
-        return is_changed
-
-    def _set_dirty(self) -> None:
-        if not self._is_dirty:
-            self._is_dirty = True
-            os.eventfd_write(self.dirty, 1)
 
     def _invalidations(self, mounts: list[WatchedMount], events: list[inotify.Event]) -> list[list[bytes]]:
         """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
@@ -208,11 +196,16 @@ class DirectoryWatcher:
         seen = set()
         for event in events:
             watch, mask, name = event
+            directory = self._watches.get(watch) if watch >= 0 else None
+            if not mask & ~_WRITES and len(mounts) == 1:
+                key = directory or self.files.without_opens(watch)
+                if key is not None and mounts[0].is_own_write(key, name):
+                    continue
             if not mask & _UNIQUE or mask == inotify.IN_OPEN:
                 if (change := (watch, name, mask & _UNIQUE)) in seen:
                     continue
                 seen.add(change)
-            if (directory := self._watches.get(watch)) is not None and watch >= 0:
+            if directory is not None:
                 if mask & inotify.IN_IGNORED:
                     self._ended(watch)
                     continue
@@ -247,7 +240,6 @@ class DirectoryWatcher:
                 self._watcher.close()
                 self._watcher = None
             if self._mount_table >= 0:
-                self._mounted.unregister(self._mount_table)
                 os.close(self._mount_table)
                 os.close(self.dirty)
                 os.close(self.uninstalled)

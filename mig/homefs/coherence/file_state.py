@@ -32,7 +32,7 @@ class CacheMode(Enum):
     """Changes cannot be observed, as on network file systems.  The host caches for a second, as those do."""
 
 
-@dataclass(eq=False)
+@dataclass(slots=True, eq=False)
 class FileState:
     """The coherence state of one file while the guest has it open."""
 
@@ -52,6 +52,7 @@ class FileState:
     scanned_at: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
     program: Version | None = None  # of an executable file: mig.homefs.special.programs
+    is_remote: bool = False
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when the file was last known to be shared
     generation: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file

@@ -61,12 +61,18 @@ class FileWatches:
         self._opens: dict[Key, _Watch] = {}
         self._probes: dict[Key, _Probe] = {}
         self._max_probes = min(MAX_PROBES, os.sysconf("SC_OPEN_MAX") // 8)
+        self.removed = 0
+        """The number of watches that were removed so far."""
         self._timer: threading.Timer | None = None
         self._lock = threading.Lock()
 
     def is_watched(self, file: Key) -> bool:
         """Return whether changes of ``file`` are reported."""
         return file in self._plain or file in self._opens
+
+    def without_opens(self, watch: int) -> Key | None:
+        """Return the file of ``watch`` if that covers only its attributes."""
+        return file if (file := self._files.get(watch)) in self._plain else None
 
     def watch(self, file: Key, fd: int, links: int) -> None:
         """Try to watch the file ``fd``, which has ``links`` names, before its attributes are sent."""
@@ -196,6 +202,7 @@ class FileWatches:
         watch = self._plain.pop(file, None) or self._opens.pop(file, None)
         if watch is not None and self._watcher is not None and not is_gone:
             inotify.remove_watch(self._watcher.fd, watch.number)
+            self.removed += 1
 
     def _expire_later(self) -> None:
         timer = threading.Timer(UNUSED_S, self._expire)

@@ -66,8 +66,9 @@ class OpenerScanner:
 
     def forget(self, key: Key) -> None:
         """Cancel the queued scans for the file ``key``."""
-        with self._wakeup:
-            self._open = [q for q in self._open if q.key != key]
+        if self._open:
+            with self._wakeup:
+                self._open = [q for q in self._open if q.key != key]
 
     def close(self) -> None:
         """End the thread; nothing more is found."""

@@ -144,10 +144,14 @@ class HostCacheLayer:
         """Return the invalidations for any change of the names or attributes of a directory."""
         return self._directories.stale(number)
 
+    def tracks(self, number: int) -> bool:
+        """Return whether the host may have cached a permitted access or an open of a regular file."""
+        return number in self._accessed or number in self._opens
+
     def stale_open(self, key: Key) -> list[bytes]:
         """Return the invalidations for an open of, or a change to, the file ``key`` at home."""
         number = self._o.nodes.number(key) or 0
-        if number not in self._accessed and number not in self._opens:
+        if not self.tracks(number):
             return []
         with self._lock:
             was_accessed = number in self._accessed
@@ -354,7 +358,7 @@ class HostCacheLayer:
             return None
         if not self.opens_ahead or not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
             return None
-        fd = self._sharing.open(node.key, self._o.nodes.path(node.id), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        fd = self._sharing.open(node, self._o.nodes.path(node.id), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             if not self._track_open(node.id, flags, node.version):
                 return None
@@ -389,7 +393,7 @@ class HostCacheLayer:
             if len(self._opens) > 2 * len(self._o.nodes.by_id):
                 self._opens = {n: cached for n, cached in self._opens.items() if n in self._o.nodes.by_id}
         self._o.nodes.mark_cached(number)  # so that a broken lease revokes it
-        is_local, wants_probe = openers.filesystem(node.fd) in openers.OWN, node.is_installed or not node.sent_ownership[1]
+        is_local, wants_probe = node.filesystem in openers.OWN, node.is_installed or not node.sent_ownership[1]
         is_watched = is_local and self._changes.files.watch_opens(node.key, node.fd, wants_probe=wants_probe)
         return is_watched and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
 
@@ -406,7 +410,7 @@ class HostCacheLayer:
                 return
             node = self._o.nodes.get(number)
             with syscalls.as_root():  # the guest had the permission when it opened the file
-                fd = self._sharing.open(node.key, f"/proc/self/fd/{node.fd}", os.O_RDONLY | os.O_CLOEXEC)
+                fd = self._sharing.open(node, f"/proc/self/fd/{node.fd}", os.O_RDONLY | os.O_CLOEXEC)
             unchanged = version(os.fstat(fd)) == cached.version and self._sharing.cache_mode(node.key) is CacheMode.ALONE
             node.opened, node.version = cached.version if unchanged else None, None
             node.handles += 1

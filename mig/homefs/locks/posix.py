@@ -31,7 +31,7 @@ _POLL_S = 0.01
 """Seconds between the attempts for an OFD lock that its thread cannot wait for, because the kernel takes that for a deadlock."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LockRequest:
     """A request for a record lock.  ``pid`` is in the keeper's PID namespace, and 0 for an unlock."""
 
@@ -233,9 +233,10 @@ class RecordLocks:
         self._delegation = Delegation(o, unique)
         return True
 
-    def set_delegated(self, a: LockRequest) -> None:
-        """Record a request that the host has answered."""
+    def set_delegated(self, a: LockRequest, become_root: Callable[[], None]) -> None:
+        """Record a request that the host has answered.  If its delegation has ended, that needs root's credentials."""
         if self._delegation is None or (o := self._delegation.owner).who != a.who:
+            become_root()
             return self.set(a)
         o.held, o.pid = put(o.held, *a.lock), a.pid or o.pid
 

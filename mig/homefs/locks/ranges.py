@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from itertools import accumulate
+from operator import itemgetter
 
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, LAST, Lock
 
@@ -12,11 +13,12 @@ WHOLE = (0, LAST)
 """The range of all bytes, which flock(2) locks."""
 WHOSE = 1 << 62
 """A magic offset beyond any file.  F_OFD_GETLK there returns the FUSE file handle as the lock's first byte."""
+_START, _END = itemgetter(1), itemgetter(2)
 
 
 def put(held: list[Lock], kind: int, start: int, end: int) -> list[Lock]:
     """Return an owner's locks after it sets this range to ``kind`` (F_UNLCK unlocks).  Both lists are sorted by offset."""
-    first, last = bisect_left(held, start - 1, key=lambda x: x[2]), bisect_right(held, end + 1, key=lambda x: x[1])
+    first, last = bisect_left(held, start - 1, key=_END), bisect_right(held, end + 1, key=_START)
     rest: list[Lock] = [] if kind == F_UNLCK else [(kind, start, end)]
     for k, s, e in held[first:last]:  # those that overlap or touch it
         if s < start:
@@ -24,7 +26,7 @@ def put(held: list[Lock], kind: int, start: int, end: int) -> list[Lock]:
         if e > end:
             rest.append((k, max(s, end + 1), e))
     out: list[Lock] = []
-    for k, s, e in sorted(rest, key=lambda x: x[1]):
+    for k, s, e in sorted(rest, key=_START):
         if out and out[-1][0] == k and out[-1][2] + 1 == s:
             out[-1] = (k, out[-1][1], e)
         else:
@@ -35,7 +37,7 @@ def put(held: list[Lock], kind: int, start: int, end: int) -> list[Lock]:
 def without(held: Iterable[Lock], others: list[Lock]) -> list[Lock]:
     """Return the parts of ``held`` that ``others`` do not cover with a lock at least as strong."""
     out: list[Lock] = []
-    others = sorted(others, key=lambda x: x[1])
+    others = sorted(others, key=_START)
     starts, reach = [start for _, start, _ in others], list(accumulate((end for _, _, end in others), max))
     for k, s, e in held:
         parts = [(k, s, e)]

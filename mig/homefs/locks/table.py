@@ -279,10 +279,10 @@ class LockTable:
         with self._guest.lock:  # so that a recall either finds the delegation or prevents it
             return not self._guest.arriving and is_alone(a.fh) and self._records.delegate(a, unique)
 
-    def set_delegated(self, node: int, body: memoryview) -> None:
+    def set_delegated(self, node: int, body: memoryview, become_root: Callable[[], None]) -> None:
         """Execute a SETLK or SETLKW that the host has answered.  Raises ``OSError`` if that is not possible."""
         with self._guest.lock:
-            self._records.set_delegated(self._request(node, body))
+            self._records.set_delegated(self._request(node, body), become_root)
 
     def return_delegation(self, unique: int) -> None:
         """RETURN_LOCKS: the host no longer uses the delegation that the request ``unique`` obtained."""

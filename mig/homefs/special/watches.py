@@ -25,8 +25,7 @@ from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
-from mig.kernel import fanotify, handles, inotify, openers
-from mig.kernel.openers import REMOTE
+from mig.kernel import fanotify, handles, inotify
 
 WATCH, MISSED = b"trusted.mig.watch.", b"trusted.mig.missed"
 """``WATCH`` is followed by ``NODE.MASK.AGE``, where AGE bounds the watch's age in milliseconds, and has an empty value. The value of
@@ -91,7 +90,6 @@ class WatchLayer:
         self._recent: dict[int, float] = {}  # when the guest's last change of a node was complete; infinite if that is not known
         self._older: dict[int, float] = {}
         self._covered: dict[int, os.stat_result] = {}  # by node: its state after another's change that one of the guest's followed
-        self._is_remote: dict[int, bool] = {}  # by device
         self._running: dict[object, int] = {}  # the node that each request in progress changes
         self._named: deque[_NameChange] = deque(maxlen=_MAX_RECENT)
 
@@ -112,7 +110,7 @@ class WatchLayer:
         if len(self._recent) > _MAX_RECENT:
             self._older, self._recent = self._recent, {}
             self._covered = {n: st for n, st in list(self._covered.items()) if n in self._older}
-        if node not in list(self._running.values()):
+        if not self._running or node not in list(self._running.values()):
             self._note_covered(node)
         self._running[key := object()], reply = node, None
         try:
@@ -124,14 +122,13 @@ class WatchLayer:
 
     def _note_covered(self, number: int) -> None:
         """Keep the timestamps of a change that is not the guest's, before the guest's own change overwrites them."""
-        with contextlib.suppress(OSError):  # the request will fail too
-            node = self._nodes.get(number)
-            if (device := node.key[0]) not in self._is_remote:
-                self._is_remote[device] = openers.filesystem(node.fd) in REMOTE
-            if not self._is_remote[device]:  # on NFS each stat would flush the previous write
+        try:
+            if not (node := self._nodes.get(number)).is_remote:  # on NFS each stat would flush the previous write
                 st = os.stat(node.fd)
-                if st.st_ctime_ns > self._recent.get(number, self._older.get(number, 0)):
+                if st.st_ctime_ns > (self._recent.get(number) or self._older.get(number, 0)):
                     self._covered[number] = st
+        except OSError:
+            pass  # the request will fail too
 
     def _modify_names(self, inner: Do, r: Request) -> bytes | int | Deferred:
         self._named.append(change := _NameChange(bytes(r.body)))

@@ -1,8 +1,8 @@
 """Which inotify events the reply to a request that makes or removes a name may overtake."""
 
-import contextlib
 import os
 import select
+import threading
 
 import pytest
 
@@ -13,6 +13,9 @@ from mig.kernel import inotify
 class Recorder:
     def __init__(self):
         self.names = []
+
+    def is_own_write(self, key, name):
+        return False
 
     def stale(self, directory, name, *, renamed, added):
         self.names.append(name)
@@ -26,11 +29,10 @@ def watched(tmp_path):
     (tmp_path / "sub").mkdir()
     mount, st = Recorder(), tmp_path.stat()
     watcher = DirectoryWatcher(lambda: [mount])
-    watcher._mounted = select.poll()  # other tests mount at any time
+    watcher._ready.unregister(watcher._mount_table)  # other tests mount at any time
     watcher.watch(key := (st.st_dev, st.st_ino), fd := os.open(tmp_path, os.O_PATH))
     os.close(fd)
     yield watcher, mount.names, [(key, inotify.IN_CREATE, b"new")]
-    watcher._mounted.register(watcher._mount_table)
     watcher.close()
 
 
@@ -43,11 +45,10 @@ def test_its_own_event_and_writes_to_files_wait_for_the_next_catch_up(watched, t
     (tmp_path / "old").write_text("x")
     assert watcher.postpone()
     make(tmp_path / "new")
-    assert watcher.postpone(own) and not processed and not watcher.is_caught_up()
+    assert watcher.postpone(own) and not processed
     watcher.mark_clean(watcher.batches)
     assert select.select([watcher.dirty], [], [], 0)[0], "input would overtake the write"
-    watcher.catch_up()
-    assert processed == [b"old", b"new"] and watcher.is_caught_up()
+    assert watcher.catch_up() and processed == [b"old", b"new"]
 
 
 @pytest.mark.parametrize(
@@ -71,13 +72,27 @@ def test_a_missing_event_is_no_proof(watched):
     assert not watcher.postpone(own)
 
 
-def test_another_thread_is_not_caught_up_while_they_are_processed(watched, tmp_path, monkeypatch):
-    """That thread has found the lock free just before it was taken."""
+def test_another_thread_waits_while_they_are_processed(watched, tmp_path, monkeypatch):
     watcher, _, _ = watched
     (tmp_path / "old").write_text("x")
     assert watcher.postpone()
-    seen = []
-    watcher._lock = type("JustTaken", (contextlib.nullcontext,), {"locked": lambda _: False})()
-    monkeypatch.setattr(Recorder, "stale", lambda *_, **__: seen.append(watcher.is_caught_up()) or [])
-    watcher.catch_up()
-    assert seen == [False] and watcher.is_caught_up()
+    order = []
+    other = threading.Thread(target=lambda: (watcher.catch_up(), order.append("caught up")))
+
+    def send_slowly(self, messages):
+        other.start()
+        other.join(0.05)
+        order.append("sent")
+
+    monkeypatch.setattr(Recorder, "stale", lambda *_, **__: [b"an invalidation"])
+    monkeypatch.setattr(Recorder, "send_invalidations", send_slowly, raising=False)
+    assert not watcher.catch_up()
+    other.join()
+    assert order == ["sent", "caught up"]
+
+
+def test_one_catch_up_processes_more_events_than_one_read_returns(watched, tmp_path):
+    watcher, processed, _ = watched
+    for name in (names := [f"{n:0{n % 255}}" for n in range(1000)]):
+        make(tmp_path / name)
+    assert watcher.catch_up() and processed == [name.encode() for name in names]
