@@ -137,7 +137,7 @@ static int defer_attributes(struct conn *c, const struct fuse_in_header *in, con
 		return 0;
 	if (!may_promise(PARTIAL_BLOCKS) || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
-	queue_promise_change(c, message, PARTIAL_BLOCKS); /* an ACL may need a block */
+	queue_promise_setattr(c, message, in->nodeid, set);
 	own_writes_forget();
 	return 1;
 }

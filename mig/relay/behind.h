@@ -60,8 +60,8 @@ void queue_release_sender(void); /* let the mount's other connections read reque
 uint64_t queue_promised(void);   /* the count for queue_confirm that covers the promises so far */
 uint64_t queue_unconfirmed(void);
 unsigned char *queue_promise(struct conn *c, const unsigned char *message, size_t cost);
-void queue_promise_change(struct conn *c, const unsigned char *message, size_t cost); /* it must not be lost with the mount */
-void queue_promise_write(struct conn *c, const unsigned char *message, const struct fuse_write_in *w); /* likewise */
+void queue_promise_write(struct conn *c, const unsigned char *message, const struct fuse_write_in *w); /* it must not be lost with the mount */
+void queue_promise_setattr(struct conn *c, const unsigned char *message, uint64_t node, const struct fuse_setattr_in *set); /* likewise */
 void queue_promise_sent(struct conn *c, unsigned char *message, size_t cost); /* likewise, but the queue is empty and the caller sends it */
 void queue_promise_close(struct conn *c, const unsigned char *message, size_t cost, uint64_t handle);  /* a RELEASE that may be cancelled */
 uint64_t queue_last_close(void); /* the handle of that, while it is last in the queue; else 0 */

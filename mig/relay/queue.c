@@ -15,6 +15,7 @@ static uint64_t written;                     /* the value of promised after the 
 static struct conn *sender;                  /* the connection of the queue and of all unconfirmed requests; NULL: there are none */
 static struct buffer queue;
 static unsigned char *last_write;            /* the last message in the queue, if another write may be appended to it */
+static unsigned char *last_setattr;          /* likewise, if another SETATTR may be merged into it */
 static struct {
 	uint64_t handle;
 	size_t at, cost;
@@ -40,7 +41,7 @@ unsigned char *queue_append_lazily(struct conn *c, const void *data, size_t n)
 		abort(); /* the device is not read while half a window is queued */
 	if (!queue.to)
 		queued_at = 0, due_at = now_ms() + LAZY_MS;
-	sender = c, last_write = NULL, last_close.handle = 0, queue.to += n;
+	sender = c, last_write = last_setattr = NULL, last_close.handle = 0, queue.to += n;
 	if (!queued_at && queue.to >= LAZY_BYTES)
 		queued_at = now_ms(), due_at = queued_at + 1;
 	return memcpy(queue.data + queue.to - n, data, n);
@@ -101,7 +102,7 @@ size_t queue_take(unsigned char *to, size_t room)
 		queue_flush();
 	size_t n = queue.to - queue.from < room ? queue.to - queue.from : room;
 	memcpy(to, queue.data + queue.from, n);
-	last_write = NULL, last_close.handle = 0;
+	last_write = last_setattr = NULL, last_close.handle = 0;
 	if ((queue.from += n) == queue.to)
 		queue.from = queue.to = is_due = 0;
 	queue_release_sender();
@@ -146,9 +147,37 @@ unsigned char *queue_promise(struct conn *c, const unsigned char *message, size_
 	return at;
 }
 
-void queue_promise_change(struct conn *c, const unsigned char *message, size_t cost)
+/* Merge new times, permissions or owners into the queue's last SETATTR, if that is for the same node. Compressors make four in a row. */
+static int merge(uint64_t node, const struct fuse_setattr_in *set)
 {
-	queue_promise(c, message, cost);
+	struct {
+		struct fuse_in_header in;
+		struct fuse_setattr_in set;
+	} last;
+	if (!last_setattr)
+		return 0;
+	memcpy(&last, last_setattr, sizeof last);
+	if (last.in.nodeid != node)
+		return 0;
+	if (set->valid & FATTR_ATIME)
+		last.set.valid &= ~FATTR_ATIME_NOW, last.set.atime = set->atime, last.set.atimensec = set->atimensec;
+	if (set->valid & FATTR_MTIME)
+		last.set.valid &= ~FATTR_MTIME_NOW, last.set.mtime = set->mtime, last.set.mtimensec = set->mtimensec;
+	if (set->valid & FATTR_MODE)
+		last.set.mode = set->mode;
+	if (set->valid & FATTR_UID)
+		last.set.uid = set->uid;
+	if (set->valid & FATTR_GID)
+		last.set.gid = set->gid;
+	last.set.valid |= set->valid;
+	memcpy(last_setattr, &last, sizeof last);
+	return 1;
+}
+
+void queue_promise_setattr(struct conn *c, const unsigned char *message, uint64_t node, const struct fuse_setattr_in *set)
+{
+	if (!merge(node, set))
+		last_setattr = queue_promise(c, message, PARTIAL_BLOCKS); /* an ACL may need a block */
 	written = promised;
 }
 

@@ -244,6 +244,24 @@ for n in range(20):
     assert guest.ask("[[(st := os.stat(str(n))).st_size, st.st_mtime, st.st_mode] for n in range(20)]") == expected
 
 
+def test_changes_of_a_new_files_attributes_in_a_row_are_merged(own_guest: RelayedGuest) -> None:
+    steps = ["utime(fd, (5, 6))", "utime(fd)", "chmod(fd, 0o400)", "chmod(fd, 0o751)", "chown(fd, -1, 1000)", "write(fd, b'x')"]
+    make = "".join(
+        f"fd = os.open(f'{{where}}{n}', os.O_WRONLY | os.O_CREAT, 0o600); os.{'; os.'.join(order)}; os.close(fd)\n"
+        for n, order in enumerate(itertools.permutations(steps, 3))
+    )
+    own_guest.do(f"where = 'guest'\n{make}os.statvfs('.')")
+    seen = own_guest.home.requests()
+    assert seen[p.SETATTR] + seen[p.SETATTR | ANSWERED] < 3 * 120 - make.count("write")
+    exec(make, {"os": os, "where": own_guest.here / "home"})
+
+    def states(where: str) -> list[tuple[float, ...]]:
+        found = (os.stat(own_guest.here / f"{where}{n}") for n in range(120))
+        return [(st.st_mode, st.st_size, min(st.st_atime, 9), min(st.st_mtime, 9)) for st in found]
+
+    assert states("guest") == states("home")
+
+
 def test_a_chown_that_changes_nothing_does_not_wait_for_home(guest: RelayedGuest) -> None:
     make = """
 for n in range(20):
