@@ -18,6 +18,8 @@ from mig.kernel import syscalls
 
 _ENTRY = Struct("=QqHB")  # linux_dirent64: ino, off, reclen, type; then the name, ended by a zero
 _BUFFER = 1 << 16
+_LOOKUPS = 32
+"""The most names that are looked up together.  Their descriptors do not count toward the node table's limit yet."""
 DT_REG = 8
 
 
@@ -66,26 +68,28 @@ def unnoticed(directory: int) -> Iterator[Iterator[os.DirEntry[str]]]:
 
 def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable, *, with_entries: bool) -> bytes:
     """Pack as many of the next names as fit into ``size`` bytes.  ``with_entries``: each is preceded by its entry (READDIRPLUS)."""
-    out, first = bytearray(), directory.sent
-    plus = p.ENTRY_SIZE if with_entries else 0
-    while directory.sent < len(directory.names):
-        n = directory.names[directory.sent]
-        padding = -len(n.name) % 8
-        if len(out) + plus + p.DIRENT.size + len(n.name) + padding > size:
+    fitting, no_entry = [], bytes(p.ENTRY_SIZE * with_entries)  # node 0 lists a name without an entry
+    for at in range(directory.sent, len(directory.names)):
+        n = directory.names[at]
+        if (size := size - len(no_entry) - p.DIRENT.size - len(n.name) - -len(n.name) % 8) < 0:
             break
-        if with_entries:
-            out += bytes(plus) if n.name in (b".", b"..") else _entry(nodes, directory.node, n)
-        out += p.DIRENT.pack(nodes.numbers.known_as((directory.key[0], n.ino))[1], n.next, len(n.name), n.kind) + n.name + bytes(padding)
-        directory.sent, directory.position = directory.sent + 1, n.next
+        fitting.append(n)
     if not with_entries:
-        nodes.entry_credit.withhold(directory.node, directory.sent - first)
-    return bytes(out)
+        nodes.entry_credit.withhold(directory.node, len(fitting))
+    entries, out = _entries(nodes, directory.node, fitting) if with_entries else {}, list[bytes]()
+    for n in fitting:
+        number = nodes.numbers.known_as((directory.key[0], n.ino))[1]
+        out += entries.pop(n.name, no_entry), p.DIRENT.pack(number, n.next, len(n.name), n.kind), n.name, bytes(-len(n.name) % 8)
+        directory.position = n.next
+    directory.sent += len(fitting)
+    return b"".join(out)
 
 
-def _entry(nodes: NodeTable, parent: int, n: DirEntry) -> bytes:
-    if nodes.stays_cached(parent, n.name) or (n.kind == DT_REG and not nodes.entry_credit.spend(parent, n.name)):
-        return bytes(p.ENTRY_SIZE)
-    try:
-        return nodes.lookup(parent, n.name)
-    except OSError:
-        return bytes(p.ENTRY_SIZE)  # node 0 lists the name without an entry; a later LOOKUP gets the real error
+def _entries(nodes: NodeTable, parent: int, listed: list[DirEntry]) -> dict[bytes, bytes]:
+    """Return the entries that are worth sending.  A name that was replaced meanwhile can be listed twice."""
+    kinds = {n.name: n.kind for n in listed if n.name not in (b".", b"..") and not nodes.stays_cached(parent, n.name)}
+    names, entries = [name for name, kind in kinds.items() if kind != DT_REG or nodes.entry_credit.spend(parent, name)], {}
+    with contextlib.suppress(OSError):  # a later LOOKUP gets the error
+        for at in range(0, len(names), _LOOKUPS):
+            entries.update(nodes.lookup_all(parent, names[at : at + _LOOKUPS]))
+    return entries

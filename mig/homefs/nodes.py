@@ -7,7 +7,9 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import filterfalse
+from typing import NamedTuple
 
 from mig.homefs import bind_mounts
 from mig.homefs import protocol as p
@@ -28,6 +30,16 @@ from mig.kernel import libc, timestamps
 
 _MAX_LINKS = 16
 """The number of earlier names that a node remembers, in case the guest finds it on another mount."""
+_AS_PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+class _Examined(NamedTuple):
+    """A watched file that has no entry yet: its ``O_PATH`` descriptor, and its attributes since the monotonic time ``at``."""
+
+    fd: int
+    st: os.stat_result
+    birth: int
+    at: float
 
 
 def _read_birth(fd: int) -> int:
@@ -99,12 +111,35 @@ class NodeTable(CachedMetadata):
                 raise
         return self._open_entry(above, name, automount=automount)
 
+    def lookup_all(self, parent: int, names: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the entries of those ``names`` for which :meth:`lookup` succeeds.  Raises like :meth:`directory`.
+
+        Each step is done for all new names before the next, because system calls evict the interpreter from the CPU's caches.
+        """
+        above, entries, opened, recorded = self.directory(parent), {}, [], []
+        is_new = {name: not (above.is_remote or name in self._names or self._entries.recorded((parent, name))) for name in names}
+        for name in filter(is_new.get, names):
+            try:
+                opened.append((name, self._examine(os.open(name, _AS_PATH, dir_fd=above.fd), name)))
+            except OSError:
+                pass  # the guest's own lookup gets the error
+        for name, file in opened:
+            try:
+                recorded.append((name, file.st, *self._record(file, parent, name)))
+            except OSError:
+                pass  # likewise
+        for (name, st, node, name_s, keep), is_current in [(r, self._is_current(parent, r[0], r[1])) for r in recorded]:
+            entries[name] = self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
+        for name in filterfalse(is_new.get, names):
+            with contextlib.suppress(OSError):
+                entries[name] = self.lookup(parent, name)
+        return entries
+
     def _open_entry(self, above: Node, name: bytes, *, automount: bool) -> bytes:
-        flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            fd = os.open(name, flags | os.O_DIRECTORY * automount, dir_fd=above.fd)
+            fd = os.open(name, _AS_PATH | os.O_DIRECTORY * automount, dir_fd=above.fd)
         except NotADirectoryError:
-            fd = os.open(name, flags, dir_fd=above.fd)
+            fd = os.open(name, _AS_PATH, dir_fd=above.fd)
         return self.adopt(fd, above.id, name, automount=automount)
 
     def _renew(self, above: Node, name: bytes) -> bytes | None:
@@ -139,7 +174,7 @@ class NodeTable(CachedMetadata):
         ``may`` returns True for a file that the guest holds, False for an ancestor of one (its node is *lent*), and None to refuse.
         """
         try:
-            fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.get(parent).fd)
+            fd = os.open(name, _AS_PATH, dir_fd=self.get(parent).fd)
         except FileNotFoundError:
             return None
         st = os.stat(fd)
@@ -164,18 +199,33 @@ class NodeTable(CachedMetadata):
         ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.  ``automount``: the
         open has triggered any automount.  Otherwise this may be its placeholder, whose use must cause a LOOKUP.
         """
+        file = self._examine(fd, name)
+        node, name_s, keep = self._record(file, parent, name, pinned=pinned, lent=lent, known=known, automount=automount)
+        is_current = pinned or not known or self._is_current(parent, name, file.st)
+        return self._validity.entry(node, file.st, name_s=name_s * is_current, keep=keep and is_current)
+
+    def _examine(self, fd: int, name: bytes) -> _Examined:
         try:
             until, st = time.monotonic(), os.stat(fd)
             birth = _read_birth(fd) if self._sends_births else p.UNKNOWN_BIRTH
         except OSError:
             os.close(fd)
             raise
-        key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode):  # only its own watch reports a change of its times
+            key = (st.st_dev, st.st_ino)
             is_pinned = (node := self._by_key.get(key)) is not None and node.fd >= 0 and not node.is_remote
             if self._changes.watch(key, fd, may_be_new=not is_pinned):
                 st = os.stat(fd)
         self._watch_links(fd, st, name)
+        return _Examined(fd, st, birth, until)
+
+    def _record(
+        self, file: _Examined, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True,
+        automount: bool = False,
+    ) -> tuple[Node, float, bool]:  # fmt: skip
+        """Give ``file`` a node, as in :meth:`adopt`.  Returns that, the timeout of its entry, and whether its attributes are cacheable."""
+        fd, st, birth, until = file
+        key = (st.st_dev, st.st_ino)
         with self._lock:
             node, is_read_only = self._choose(fd, st, parent, name, pinned=pinned) if key in self._by_key else (None, False)
             is_noexec = node is not None and node.has_noexec_name and bind_mounts.is_noexec(fd)
@@ -213,8 +263,7 @@ class NodeTable(CachedMetadata):
         if self.collision is not None and not self._has_warned:
             self._warn_of_collision(*self.collision)
         self._update_open_file(node, st, until)
-        is_current = pinned or not known or self._is_current(parent, name, st)
-        return self._validity.entry(node, st, name_s=name_s * is_current, keep=keep and is_current)
+        return node, name_s, keep
 
     def _choose(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, pinned: bool) -> tuple[Node | None, bool]:
         """Return the existing node for ``fd``, if any, and whether ``name`` is read-only unlike that node.  Needs the lock."""
@@ -274,7 +323,7 @@ class NodeTable(CachedMetadata):
     @contextlib.contextmanager
     def opened_as(self, node: Node, parent: int, name: bytes) -> Iterator[int]:
         """Yield an ``O_PATH`` descriptor for one of the node's names.  Raises ``OSError`` if that no longer leads to it."""
-        fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.own(parent).fd)
+        fd = os.open(name, _AS_PATH, dir_fd=self.own(parent).fd)
         try:
             if ((st := os.stat(fd)).st_dev, st.st_ino) != node.key:
                 raise OSError(errno.ESTALE, "the name leads to another file")

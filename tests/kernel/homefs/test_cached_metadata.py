@@ -94,6 +94,14 @@ def test_a_name_that_home_takes_before_the_guests_rename_returns_is_invalidated(
         assert {f.name: f.read_text() for f in (guest.here / "d").iterdir()} == {"new": "", "kept": "d/it.h"}
 
 
+def test_a_name_that_home_replaces_during_its_listing_is_not_cached(tmp_path: Path) -> None:
+    change = _CHANGES_ONCE.format(method="_record", condition="arguments[2] == b'old'", change="os.rename(d + '/../new', d + '/old')")
+    with RelayedGuest.served(tmp_path, change) as guest:
+        _make(guest, "d/it.h", "d/old", "new", "d/armed")
+        guest.ask("read('d/it.h'), os.listdir('d')")
+        assert not (guest.here / "new").exists() and guest.ask("read('d/old')") == "new"
+
+
 def test_a_name_that_home_replaces_during_its_lookup_is_not_cached(tmp_path: Path) -> None:
     change = _CHANGES_ONCE.format(method="adopt", condition="True", change="os.rename(d + '/other', d + '/it.h')")
     with RelayedGuest.served(tmp_path, change) as guest:
