@@ -24,7 +24,7 @@ Threads of the file server:
 * "sharing" receives lease breaks, fanotify and inotify events; a timer ends unused watches.  "looker" and "held" scan /proc with
   root's privileges.
 * Short-lived threads wait for a file lock ("lock-wait") or for the keeper's answer about a file offset ("position") or a stale name
-  ("named"), or copy a large range ("copy").
+  ("named"), copy a large range ("copy"), or send delayed replies ("replies").
 * With an undo log, "settling", "safety" and "early" write to disk in the background; "writers" and "mappers" detect other writers.
 
 Lock order.  A thread that holds a lock may only take locks that are indented further below it::

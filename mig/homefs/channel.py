@@ -21,6 +21,7 @@ from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import READS, WRITES, Guest, Key, is_own_file
 from mig.homefs.operations import Operations
+from mig.homefs.replies import ReplySender
 from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, MAKES_NAME, UNLOCKED, Deferred, ErrorWithBody, Request
 from mig.kernel import libc
 from mig.kernel.filelocks import F_UNLCK
@@ -72,8 +73,7 @@ class Channel:
     def __init__(self, sock: socket.socket, groups: Groups, rights: Rights, home: ReplyOrder) -> None:
         self._sock, self._groups, self._rights, self._home = sock, groups, rights, home
         self._guest = rights.guest
-        self._sending = threading.Lock()
-        self._batch: list[bytes] = []  # replies to prefetches, which our thread sends together
+        self._replies = ReplySender(sock)
         self._thread = 0
         self._has_postponed = False  # change events, which are processed while the host handles our replies
 
@@ -105,7 +105,8 @@ class Channel:
             for message in later:
                 self._dispatch(message, request, credentials)
             self._home.operations.nodes.end_request()
-            self._send_batch()
+            if self._replies.delayed:
+                self._replies.send()
             if self._has_postponed:
                 self._has_postponed = False
                 self._home.process_changes()
@@ -123,8 +124,8 @@ class Channel:
         _, op, r.unique, r.node, uid, gid, r.pid, _, r.cache = p.IN_HEADER.unpack_from(m)
         r.uid, r.changes = uid, ()
         r.body = m[p.IN_HEADER.size :]
-        if len(self._batch) >= (_BATCH if r.cache & p.IS_PREFETCH else 1):
-            self._send_batch()
+        if delayed := len(self._replies.delayed):  # more acknowledged writes may be waiting for room in the window
+            self._replies.send() if delayed >= _BATCH or r.cache & p.IS_ANSWERED else self._replies.send_soon()
         if r.cache & p.IS_ANSWERED:
             self._execute_answered(op, r, gid, credentials)
             self._home.operations.nodes.end_request()
@@ -206,12 +207,6 @@ class Channel:
             return answer()
         renames.after_if_unrelated(node, path, answer) if locked else renames.after(answer)
 
-    def _send_batch(self) -> None:
-        if self._batch:
-            with self._sending:
-                self._sock.sendall(b"".join(self._batch))
-            self._batch.clear()
-
     def _become_guest(self, uid: int, gid: int, credentials: Credentials) -> None:
         who = self._guest.act_as(uid, gid)
         if who is None:
@@ -253,8 +248,7 @@ class Channel:
         is_overtaken = partial(self._home.invalidator.may_have_invalidated, since=began)
         reply = late_replies.shorten(op, reply, time.monotonic() - began, is_overtaken)
         try:
-            with self._sending:
-                self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, unique) + reply)
+            self._replies.send(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, unique) + reply)
         except OSError:
             pass  # the connection is gone, and the mount with it
 
@@ -330,19 +324,17 @@ class Channel:
     def _reply(self, unique: int, error: int, body: bytes = b"") -> None:
         """Send a reply with an errno, or 0.  The ``body`` of an error is for the relay."""
         message = p.OUT_HEADER.pack(p.OUT_HEADER.size + len(body), -error, unique) + body
-        if unique & p.PREFETCH_NUMBER and threading.get_ident() == self._thread:
-            self._batch.append(message)
-            return
-        with self._sending:
-            self._sock.sendall(message)
+        if unique & (p.PREFETCH_NUMBER | p.SYNC_NUMBER) and not unique & p.DROP_ALL and threading.get_ident() == self._thread:
+            self._replies.delay(message)
+        else:
+            self._replies.send(message)
 
     def _answer(self, r: Request, reply: bytes | int) -> None:
         if not isinstance(reply, int):
             return self._reply(r.unique, 0, reply)
         n = p.OUT_HEADER.size + reply
         p.OUT_HEADER.pack_into(r.buffer, 0, n, 0, r.unique)
-        with self._sending:
-            self._sock.sendall(r.buffer[:n])
+        self._replies.send(r.buffer[:n])
 
 
 def _may_wait(messages: memoryview, length: int, op: int) -> bool:
