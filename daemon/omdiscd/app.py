@@ -27,7 +27,7 @@ from mig.model import GuestState, NodeInfo, ProcessId
 from mig.pool.pool import Changed, Pool
 from mig.pool.timing import Timing
 from mig.tasks import beat, lasting, paced
-from mig.trust import keys, links, listening, store
+from mig.trust import keys, links, listening, relay_control, store
 from omdiscd.balance.balancer import Balancer
 from omdiscd.balance.step_starts import StepStarts
 from omdiscd.balance.switches import Switches
@@ -103,7 +103,7 @@ class Daemon:
         self.guests.on_agent_gone = self._agent_gone
         self.guests.on_state = counters.count_cpu
         self.spawner = Spawner(self.me, self.guests, faults=config.faults, standby_s=lambda: config.standby_s)
-        self.sampler.helpers = lambda: self.spawner.pids | self.guests.helpers() | {links.pid(), self.spawner.fork_server.pid}
+        self.sampler.helpers = lambda: self.spawner.pids | self.guests.helpers() | {relay_control.pid(), self.spawner.fork_server.pid}
         self.sampler.guests = self.guests.hosts
         # Without a cluster key, use a random one, so that local users can neither join nor send orders.
         seal = Seal(cluster or [os.urandom(keys.SIZE)], info.id, info.incarnation)
@@ -187,8 +187,8 @@ class Daemon:
             self.peers.start(me.addr, me.port)
         except OSError as e:
             raise _cannot_listen(me, e) from e
-        links.start()
-        leave_unit(links.pid())
+        relay_control.start()
+        leave_unit(relay_control.pid())
         self._publish_peers()
         self.jobs.load()
         self.guests.look()

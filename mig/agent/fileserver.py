@@ -46,7 +46,7 @@ from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.os_errors import explain_exception, failure, shortage
 from mig.sandbox.view import View
-from mig.trust import links, listening
+from mig.trust import links, listening, relay_control
 
 
 class ClientListener:
@@ -270,9 +270,9 @@ def main() -> None:
     if "--barrier-fd" in fds:
         server.start_barrier(socket.socket(fileno=fds["--barrier-fd"]))
     if "--relay-fd" in fds:
-        links.borrow(socket.socket(fileno=fds["--relay-fd"]))
+        relay_control.borrow(socket.socket(fileno=fds["--relay-fd"]))
     elif "--bare" not in given:
-        links.start()
+        relay_control.start()
     control = socket.socket(fileno=fds["--control-fd"])
     control.set_inheritable(False)
     is_ending = partial(syscalls.poll, control.fileno(), select.POLLRDHUP, 0)

@@ -16,7 +16,7 @@ from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
 from mig.tasks import wait_for
-from mig.trust import links
+from mig.trust import relay_control
 
 INPUT = (home.Signal, ChildSignal, cell_network.Datagram, semaphores.Exchanged, semaphores.Woken)
 """The messages that reach the guest itself. Only they pass the input barrier, because an invalidation may be waiting for the others."""
@@ -67,7 +67,7 @@ class KeeperLink:
         """Send one message; raises ``OSError`` when the keeper is gone."""
         async with self._lock:
             if isinstance(m, INPUT):
-                links.hold_next(self.sock)
+                relay_control.hold_next(self.sock)
             await wire.asend(self.sock, **m.to_map())
 
     async def receive(self) -> wire.Map:

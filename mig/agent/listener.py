@@ -17,7 +17,7 @@ from mig import timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.messages.home import Hello
 from mig.tasks import Tasks, wait_for
-from mig.trust import links, listening, spares
+from mig.trust import links, listening, relay_control, spares
 from mig.trust.rejected_peers import Strangers
 from mig.trust.store import Peer
 
@@ -158,7 +158,7 @@ class KeeperListener:
         async with self._arrived:
             if hello.kind == "keeper":
                 self._keepers.add(epoch)
-                links.hold_next(s)  # exempts it from the input barrier: see keeper_link.INPUT
+                relay_control.hold_next(s)  # exempts it from the input barrier: see keeper_link.INPUT
                 self.on_keeper(KeeperLink(s, epoch, hello.boot or ""))
             elif hello.kind == "service":
                 self.on_service(s, hello)

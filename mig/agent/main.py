@@ -23,7 +23,7 @@ from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
 from mig.pids import registry
 from mig.standby import KEY, Standby
-from mig.trust import links
+from mig.trust import links, relay_control
 
 if TYPE_CHECKING:
     from mig.agent.agent import Parked
@@ -53,7 +53,7 @@ def _serve(pid: int, link: socket.socket | None, parked: Parked | None, *, may_s
     for unfinished in unfinished_moves(pid):
         eventloop.run(recover(unfinished))  # an earlier agent died in the middle of this move
     with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
-        links.start()  # it initializes OpenSSL while the process is inspected
+        relay_control.start()  # it initializes OpenSSL while the process is inspected
     agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])), link)
     eventloop.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
     return agent.parked
@@ -65,14 +65,15 @@ def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
     while given is not None:
         with socket.socket(fileno=int(given[starter.OPTION])) if starter.OPTION in given else contextlib.nullcontext() as link:
             parked = _serve(int(given["--pid"]), link, parked, may_stand_by=standby.is_offered)
-        if parked is None or (relay := links.lend()) is None:
+        if parked is None or (relay := relay_control.lend()) is None:
             break
         files, listener, host = parked
         links.connect_ahead(host.id, host.addr, host.port, dead_after=timeouts.SILENCE(host.patience))
         control, listening = files.control.fileno(), listener.sock.fileno()
         given = standby.wait(
-            given[KEY], fds={control, listening, *links.descriptors(), *registry.steering_fds}, children=(files.proc.pid, links.pid()),
-            threads=("verdicts", registry.STEERING_THREAD), until=(control, relay), serve={listening: listener.accept},
+            given[KEY], fds={control, listening, *links.descriptors(), *registry.steering_fds}, until=(control, relay),
+            children=(files.proc.pid, relay_control.pid()), threads=("verdicts", registry.STEERING_THREAD),
+            serve={listening: listener.accept},
         )  # fmt: skip
     if parked is not None:
         eventloop.run(parked.files.stop())

@@ -25,7 +25,7 @@ from mig.messages.semaphores import Exchange
 from mig.messages.split import RelativeSignal
 from mig.model import NodeInfo
 from mig.tasks import wait_for
-from mig.trust import links
+from mig.trust import links, relay_control
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class AgentLink:
         self.sock = sock
         self._first_lock, theirs = socket.socketpair()
         with theirs:
-            links.ignore_releases(sock, theirs.fileno())
+            relay_control.ignore_releases(sock, theirs.fileno())
         self._lock = asyncio.Lock()
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}
         self.wall_skew_ns = 0
@@ -69,7 +69,7 @@ class AgentLink:
         mount after its last message, so for that one this waits.
         """
         if isinstance(m, _NEWS) and self._first_lock.fileno() >= 0 and readable(self._first_lock.fileno(), seconds=0):
-            await links.released()
+            await relay_control.released()
         try:
             async with self._lock:
                 await wire.asend(self.sock, **m.to_map())
@@ -78,7 +78,7 @@ class AgentLink:
             return
         if isinstance(m, (Exit, Lost)):
             with contextlib.suppress(TimeoutError):
-                await wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
+                await wait_for(relay_control.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
             await reach(Fault.AFTER_EXIT)
 
     async def ask(self, question: Message, answer: type[M]) -> M:

@@ -35,7 +35,7 @@ from mig.migration import workdir
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.model import MoveResult, NodeInfo
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +175,7 @@ def main() -> int:
     logs.about(request.mid)
     timeouts.adopt_peer_factor(request.patience)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    links.start()
+    relay_control.start()
     conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     old = {os.fsdecode(path): str(copy) for path, copy in m.get("old", ())}

@@ -49,7 +49,7 @@ from mig.network import cell as cells
 from mig.os_errors import failure
 from mig.pids.ranges import PidRange
 from mig.standby import Standby, keeper_key
-from mig.trust import links
+from mig.trust import links, relay_control
 
 log = logging.getLogger(__name__)
 
@@ -381,7 +381,7 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Stand
     timeouts.adopt_peer_factor(request.patience)
     conn = socket.socket(fileno=int(given["--conn"]))
     conn.set_inheritable(False)
-    links.start()  # before the mount namespace of our own, which it would keep alive
+    relay_control.start()  # before the mount namespace of our own, which it would keep alive
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     if request.store:
         eventloop.run(StoredKeeper(conn, request, node).serve())
@@ -427,7 +427,7 @@ def main() -> None:
             return
         links.retain(parked.links)
         fds = parked.descriptors() | links.descriptors() | tracepoints.anchors() | cells.spare_descriptors()
-        given = standby.wait(key, fds=fds, children=(links.pid(),), threads=("notifications",), until=[parked.down])
+        given = standby.wait(key, fds=fds, children=(relay_control.pid(),), threads=("notifications",), until=[parked.down])
     if parked is not None:
         parked.close()
 

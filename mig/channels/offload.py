@@ -16,7 +16,7 @@ from collections.abc import Callable
 from mig.channels.base import Sink, Source
 from mig.channels.frames import Frame, Kind
 from mig.channels.link import Link
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class PipeLink(Link):
         super().__init__(sock, on_frame, on_lost)
         self._window, self._on_return, self._on_received = window, on_return, on_received
         self._pieces = 0
-        self._has_relay = bool(links.pid())
+        self._has_relay = bool(relay_control.pid())
         self._is_receiving = False
         self._report: socket.socket | None = None
         self._returned = asyncio.Event()
@@ -78,7 +78,7 @@ class PipeLink(Link):
     def hold_next(self) -> None:
         """Make the next frame pass the input barrier. From the first call on, all others are exempt."""
         if self.open:
-            links.hold_next(self._sock)
+            relay_control.hold_next(self._sock)
 
     async def reclaim(self) -> None:
         """Recall the pipe, and wait until the relay has stopped using it or the link is closed."""
@@ -102,7 +102,7 @@ class PipeLink(Link):
             with theirs, contextlib.ExitStack() as on_error:
                 on_error.enter_context(report)
                 terms = _TERMS.pack(credit, self._window, sends, in_runs, self.barrier is not None)
-                links.offload(self._sock, terms, theirs.fileno(), pipe)
+                relay_control.offload(self._sock, terms, theirs.fileno(), pipe)
                 on_error.pop_all()
         except OSError as e:
             log.info("a pipe cannot be offloaded to the relay: %s", e)

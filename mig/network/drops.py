@@ -15,7 +15,7 @@ from pathlib import Path
 from mig import losses
 from mig.network import cell
 from mig.network.queue import Queue
-from mig.trust import links
+from mig.trust import relay_control
 
 _FULL = (errno.EAGAIN, errno.ENOBUFS, errno.ENOMEM)
 _MOST_FRAGMENTS = 64
@@ -36,7 +36,7 @@ class AtHome:
 
     def check_sends(self) -> None:
         """Warn of the datagrams that the relay could not send (``not_sent`` in ``tunnel.c``)."""
-        for error, port, address in links.take_failed_sends():
+        for error, port, address in relay_control.take_failed_sends():
             to = f"{address} port {port}" if port else address
             if error in _FULL:
                 self._warn("full", f"it sent datagrams to {to} faster than home could pass them on, and some were dropped")
@@ -55,7 +55,7 @@ class AtHome:
 
     def close(self) -> None:
         """Discard the relay's last reports, which the agent's next guest must not get."""
-        links.take_failed_sends()
+        relay_control.take_failed_sends()
 
 
 def in_cell(pid: int) -> bool:

@@ -34,7 +34,7 @@ from mig.network.queue import ACCEPT, DROP, REPEAT
 from mig.network.rules import Connection, of_port
 from mig.network.wiring import Wiring, unable
 from mig.tasks import next_beat
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -323,7 +323,7 @@ class HomeNetwork:
         """Count the packets that wait for the guest, and those that have passed the tunnel of the cell of ``epoch``."""
         if self._wires is None:
             return Packets()
-        carried = links.carried(self._tunnels[epoch]) if epoch in self._tunnels else None
+        carried = relay_control.carried(self._tunnels[epoch]) if epoch in self._tunnels else None
         return Packets(waiting=self._wires.guest.waiting() + self._wires.wait.waiting(), carried=carried)
 
     def refuses(self, wanted: list[Connection]) -> list[str]:

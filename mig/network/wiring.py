@@ -17,7 +17,7 @@ from mig.network import external_contact, large_segments, nft, rejects, rules
 from mig.network.queue import Queue, way_in
 from mig.network.sender import Sender
 from mig.network.sockets import RECVERR
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -79,23 +79,23 @@ class Wiring:
 
         The cell's packets go out at once; packets for the guest flow only after :meth:`pause` has resumed the tunnel.
         """
-        number = links.carry_queue(tunnel, self.guest.sock.fileno(), self.guest.number, self._ways(), self.mtu)
+        number = relay_control.carry_queue(tunnel, self.guest.sock.fileno(), self.guest.number, self._ways(), self.mtu)
         self._tunnels[number] = self.guest, True
         return number
 
     def read(self, tunnel: int, queue: Queue) -> None:
         """Switch ``tunnel`` to reading ``queue``. The tunnel stays paused until :meth:`pause` resumes it."""
-        links.change_queue(tunnel, queue.sock.fileno(), queue.number, self._ways(), self.mtu)
+        relay_control.change_queue(tunnel, queue.sock.fileno(), queue.number, self._ways(), self.mtu)
         self._tunnels[tunnel] = queue, True
 
     def pause(self, tunnel: int, on: bool) -> None:
-        """Pause (``on``) or resume the tunnel's reading of its queue; see :func:`mig.trust.links.pause`."""
-        links.pause(tunnel, on)
+        """Pause (``on``) or resume the tunnel's reading of its queue; see :func:`mig.trust.relay_control.pause`."""
+        relay_control.pause(tunnel, on)
         self._tunnels[tunnel] = self._tunnels[tunnel][0], on
 
     def end(self, tunnel: int) -> None:
         """Close a tunnel whose cell is gone."""
-        links.end(tunnel)
+        relay_control.end(tunnel)
         del self._tunnels[tunnel]
 
     def route_again(self, on: bool) -> None:

@@ -16,7 +16,7 @@ from mig.messages import file_server as f
 from mig.messages.message import M, Message, read
 from mig.sandbox.view import View
 from mig.tasks import wait_for
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class FileServerLink:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         barrier, tickets = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        links.set_barrier(barrier)
+        relay_control.set_barrier(barrier)
         token_r, token_w = os.pipe()
         os.write(token_w, token)
         os.close(token_w)
@@ -61,7 +61,7 @@ class FileServerLink:
         questions.setblocking(False)
         try:
             fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno(), "--barrier-fd": tickets.fileno()}
-            if (relay := links.lend()) is not None:
+            if (relay := relay_control.lend()) is not None:
                 fds["--relay-fd"] = relay
             if view is not None:
                 fds |= {"--view-namespace-fd": view.namespace, "--view-root-fd": view.root}
@@ -172,7 +172,7 @@ class FileServerLink:
             await asyncio.wait({self._exchange}, timeout=1)  # let a pending order fail first
         self.control.close()
         self.questions.close()
-        links.set_barrier(None)
+        relay_control.set_barrier(None)
         self.proc.terminate()
         if self.proc.returncode is None:  # it has not yet exited on the EOF of its control socket
             try:

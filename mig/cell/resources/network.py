@@ -20,7 +20,7 @@ from mig.messages.migration import HomesNetwork
 from mig.network import cell, drops, interfaces, oversized, sockets
 from mig.network.cell_rules import CellRules
 from mig.tasks import POLL_S, all_of, lasting, poll
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class CellNetwork:
         self._is_impatient = self._has_dropped = False
         self._warnings: list[str] = []
         if self.is_homes:  # packets on the host's own network would bypass the output barrier
-            links.start_write_behind()
+            relay_control.start_write_behind()
 
     @property
     def is_homes(self) -> bool:
@@ -71,12 +71,12 @@ class CellNetwork:
         assert self._lent is not None
         with channel:
             self._inside = self._inside or CellRules(self._pid, self._lent)
-            self._tunnel = links.carry_tun(channel, self._device, interfaces.mac_address(self._device))
+            self._tunnel = relay_control.carry_tun(channel, self._device, interfaces.mac_address(self._device))
 
     def go(self) -> None:
         """Unpause the tunnel, releasing the packets that have queued in the TUN device."""
         if self._tunnel:
-            links.pause(self._tunnel, False)
+            relay_control.pause(self._tunnel, False)
             self._joined = True
 
     def begin(self, tell: Tell, calls: BindCalls | None, pids: Callable[[], list[int]], *, has_sockets: bool) -> None:
@@ -181,9 +181,9 @@ class CellNetwork:
         began, sent, is_logged = time.monotonic(), None if sends else 0, False
         while time.monotonic() < began + timeouts.TUNNEL():
             is_queued = readable(self._device, seconds=0)
-            if sent is None and not is_queued and (here := links.carried(self._tunnel)) is not None:
+            if sent is None and not is_queued and (here := relay_control.carried(self._tunnel)) is not None:
                 sent = here[0]
-            if (at_home := (await ask_home()).carried) is None or (here := links.carried(self._tunnel)) is None:
+            if (at_home := (await ask_home()).carried) is None or (here := relay_control.carried(self._tunnel)) is None:
                 return False
             if sent is not None and at_home[1] >= sent and (not receives or here[1] >= at_home[0]):
                 return True
@@ -239,7 +239,7 @@ class CellNetwork:
     def destroy(self) -> None:
         """End the tunnel and close the TUN device, which takes some 20 ms. No task may be using them."""
         if self._tunnel:
-            links.end(self._tunnel)
+            relay_control.end(self._tunnel)
         if self._device >= 0:
             os.close(self._device)
         self._tunnel, self._device = 0, -1

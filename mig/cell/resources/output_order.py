@@ -29,7 +29,7 @@ from mig.channels.frames import Kind
 from mig.channels.records import interleaved
 from mig.kernel.ready import readable
 from mig.tasks import Tasks
-from mig.trust import links
+from mig.trust import relay_control
 
 STALLED_S = 30.0
 """Seconds for which a change waits for a pipe's reader that reads nothing, and may itself be waiting for that change."""
@@ -98,7 +98,7 @@ class OutputOrder:
         self._unread, self._dirty = select.epoll(), os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._relay, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         with theirs:
-            links.order_output(theirs.fileno(), self._unread.fileno(), self._dirty, is_root=is_root)
+            relay_control.order_output(theirs.fileno(), self._unread.fileno(), self._dirty, is_root=is_root)
         self._tasks.spawn(self._serve())
 
     def add(self, output: CellOutput, *, is_strict: bool, is_paged: bool) -> None:

@@ -26,7 +26,7 @@ from mig.homefs.client import pump
 from mig.kernel import anon_devices, libc, mount_api, mounts, tracepoints
 from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
-from mig.trust import links
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +102,7 @@ class FuseMount:
         self.mountpoint = os.fspath(mountpoint)
         self.pids: list[int] = []
         self.links: set[int] = {os.fstat(s.fileno()).st_ino for s in (*connections, notify)}
-        """The numbers of its connections (:mod:`mig.trust.links`)."""
+        """The numbers of its connections (:mod:`mig.trust.relay_control`)."""
         self._detached = -1
         self._carried: list[int] = []
         self._devices: list[int] = []
@@ -140,12 +140,12 @@ class FuseMount:
             fcntl.ioctl(clone, FUSE_DEV_IOC_CLONE, first.to_bytes(4, "little"))
         for device, connection in zip(self._devices, connections, strict=True):
             if connection.family == socket.AF_UNIX:  # our end of an encrypted connection, whose relay forwards the messages
-                self._carried.append(links.carry_fuse(connection, device, self.down, self._generations))
+                self._carried.append(relay_control.carry_fuse(connection, device, self.down, self._generations))
             else:
                 self.pids.append(pump.spawn(device, connection, self.down, self._abort_file))
         if self._carried:
-            links.abort_on_death(self._abort_file)
-            links.ignore_releases(self._notify)
+            relay_control.abort_on_death(self._abort_file)
+            relay_control.ignore_releases(self._notify)
         self._notifications = pump.NotificationPump(first, self._notify, self.down, self._generations)
         self._start_watcher()
 
@@ -233,7 +233,7 @@ class FuseMount:
                     os.close(fd)
             self._devices, self._generations, self._abort_file = [], -1, -1
         for number in self._carried:
-            links.end(number)
+            relay_control.end(number)
         self._carried = []
         for pid in self.pids:
             try:

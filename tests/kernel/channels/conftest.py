@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mig import paths
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 from tests.support.kernel import channels_lab
 
 
@@ -23,4 +23,4 @@ def transport(request: pytest.FixtureRequest, relay_build: str, tmp_path: Path, 
     monkeypatch.setattr(channels_lab, "is_relayed", True)
     links.known().write([(1, "n1", store.make_identity())])
     yield
-    links.stop()
+    relay_control.stop()

@@ -21,7 +21,7 @@ from mig.channels.frames import MAX_PAYLOAD, Kind, header, number
 from mig.channels.home_pipe import home_pipe
 from mig.channels.offload import BUSY
 from mig.channels.tty_modes import unread
-from mig.trust import links
+from mig.trust import relay_control
 from tests.support.kernel.channels_lab import Reader, cell_end, connection, fill, in_loop, is_broken, through_relay, until, write_all
 
 pytestmark = through_relay
@@ -31,9 +31,9 @@ both_directions = pytest.mark.parametrize("direction", ["w", "r"], ids=["output"
 def pipe_threads() -> list[str]:
     """Return the state, such as S or D, of each of the relay's threads for pipes."""
     states = []
-    for task in Path(f"/proc/{links.pid()}/task").iterdir():
+    for task in Path(f"/proc/{relay_control.pid()}/task").iterdir():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            states += [(task / "stat").read_text().rpartition(") ")[2][0]] * (task.name != str(links.pid()))
+            states += [(task / "stat").read_text().rpartition(") ")[2][0]] * (task.name != str(relay_control.pid()))
     return states
 
 
@@ -170,11 +170,11 @@ async def test_an_idle_pipe_returns_to_its_owner_and_is_offloaded_again() -> Non
 @in_loop
 async def test_the_owner_keeps_the_pipe_if_the_relay_is_out_of_descriptors(direction: str) -> None:
     with contextlib.closing(Pipe(direction)) as pipe:
-        used = [int(fd) for fd in os.listdir(f"/proc/{links.pid()}/fd")]
+        used = [int(fd) for fd in os.listdir(f"/proc/{relay_control.pid()}/fd")]
         free = [fd for fd in range(max(used) + 6) if fd not in used]
-        relay_id = int(Path(f"/proc/{links.pid()}/status").read_text().split("Uid:")[1].split()[0])
+        relay_id = int(Path(f"/proc/{relay_control.pid()}/status").read_text().split("Uid:")[1].split()[0])
         limit = free[2 if direction == "w" else 3]  # too few for the command; too few for the thread
-        argv = ["prlimit", f"--pid={links.pid()}", f"--nofile={limit}"]
+        argv = ["prlimit", f"--pid={relay_control.pid()}", f"--nofile={limit}"]
         subprocess.run(argv, user=relay_id, group=relay_id, check=True)  # its own user needs no CAP_SYS_RESOURCE
         await pipe.write(os.urandom(3 << 20))
         await pipe.delivered()
@@ -199,7 +199,7 @@ async def test_a_splice_that_waits_for_the_relay_with_the_pipe_locked_does_not_d
                 await write_all(pipe.writer, b"b")
                 await until(lambda: "D" in pipe_threads())
                 if is_killed:
-                    os.kill(links.pid(), signal.SIGKILL)
+                    os.kill(relay_control.pid(), signal.SIGKILL)
                 else:
                     near.sendall(b"a")
                 assert await splicer.wait() == 0

@@ -15,7 +15,7 @@ from omdiscd.requests.peers import PeerServer
 
 from mig import paths, wire
 from mig.config import Config
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 from tests.support.kernel.channels_lab import in_loop, until
 from tests.support.kernel.daemon_lab import free_port
 from tests.support.waiting import PATIENCE
@@ -95,4 +95,4 @@ async def test_a_node_is_told_when_it_exceeds_a_limit(tmp_path: Path, monkeypatc
         run.cancel()
         server.close()
         await until(lambda: not server._tasks)
-        links.stop()
+        relay_control.stop()

@@ -15,7 +15,7 @@ from mig.homefs.coherence import barrier
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.kernel.ready import readable
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE
 
@@ -33,13 +33,13 @@ def ends(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
     with server, socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
         accepted = other.submit(lambda: links.answer(listener.accept()[0])[0])
         with links.dial(1, *listener.getsockname()) as keeper, accepted.result() as agent:
-            links.set_barrier(relays)
+            relay_control.set_barrier(relays)
             for end in (keeper, server):
                 end.settimeout(PATIENCE)
             assert server.recv(8) == p.U64.pack(0)
             yield agent, keeper, server
-    links.set_barrier(None)
-    links.stop()
+    relay_control.set_barrier(None)
+    relay_control.stop()
 
 
 def test_other_input_waits_for_its_ticket_without_hurrying_the_server(ends: Ends) -> None:
@@ -56,7 +56,7 @@ def test_the_server_does_not_wait_for_a_keeper_whose_messages_are_held(ends: End
     agent, keeper, server = ends
     unanswered = RenamedDirectories(lambda *_: None, lambda then: None, Invalidator(lambda _: 0.0), print)
     unanswered.are_pending = True
-    links.hold_next(agent)
+    relay_control.hold_next(agent)
     agent.sendall(b"signal")
     ticket = server.recv(8)
     assert server.recv(8, socket.MSG_PEEK) == barrier._HURRY

@@ -20,7 +20,7 @@ from mig import paths, wire
 from mig.kernel import libc, procfs
 from mig.network import nft
 from mig.network.queue import Queue
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE, until
 
@@ -35,7 +35,7 @@ def me(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     monkeypatch.setattr(links, "_store", None)
     links.known().write([(1, "n1", store.make_identity())])
     yield
-    links.stop()
+    relay_control.stop()
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 @pytest.mark.usefixtures("ends")
 def test_it_has_no_privileges_and_belongs_to_no_user(relay_build: str) -> None:
-    proc = Path(f"/proc/{links.pid()}")
+    proc = Path(f"/proc/{relay_control.pid()}")
     status = {name: value.split() for name, _, value in (line.partition(":") for line in (proc / "status").read_text().splitlines())}
     (id_,) = {int(n) for n in status["Uid"] + status["Gid"]}
     assert id_ not in {user.pw_uid for user in pwd.getpwall()} and status["Groups"] == []
@@ -59,7 +59,7 @@ def test_it_has_no_privileges_and_belongs_to_no_user(relay_build: str) -> None:
     ours = int(Path("/proc/self/status").read_text().split("Seccomp_filters:")[1].split()[0])
     assert int(status["Seccomp_filters"][0]) == ours + (relay_build == "installed")
     for user in (1000, 65534):
-        assert subprocess.run(["kill", "-0", str(links.pid())], user=user, stderr=subprocess.DEVNULL).returncode == 1
+        assert subprocess.run(["kill", "-0", str(relay_control.pid())], user=user, stderr=subprocess.DEVNULL).returncode == 1
 
 
 def test_the_last_data_of_a_closed_connection_survives_a_message_of_the_peer() -> None:
@@ -79,8 +79,8 @@ def test_the_last_data_of_a_closed_connection_survives_a_message_of_the_peer() -
         until(lambda: subprocess.check_output(closing_ends), "the relay has sent its FIN")
         peer.sendall(b"late")
         assert wire.recv_exact(peer, len(data)) == data
-        relay = links.pid()
-        links.stop()
+        relay = relay_control.pid()
+        relay_control.stop()
         until(lambda: procfs.state(relay) in (None, "Z"), "the relay has closed the connection and exited")
 
 
@@ -145,8 +145,8 @@ class Network:
         return sum(int(line.split()[2]) for line in os.pread(self._queues, 4096, 0).splitlines())
 
     def carry(self, tunnel: socket.socket) -> int:
-        number = links.carry_queue(tunnel, self.queue.sock.fileno(), self.queue.number, [s.fileno() for s in self.raw], 1500)
-        links.pause(number, False)
+        number = relay_control.carry_queue(tunnel, self.queue.sock.fileno(), self.queue.number, [s.fileno() for s in self.raw], 1500)
+        relay_control.pause(number, False)
         return number
 
 
@@ -166,7 +166,7 @@ def test_forwarded_packets_leave_their_queue(ends: tuple[socket.socket, socket.s
     forward(1000)
     until(lambda: network.waiting() == 0, "the queue is empty")
     forward(3)
-    links.pause(tunnel, True)
+    relay_control.pause(tunnel, True)
     assert network.waiting() == 0, "what is released from now on has not been forwarded"
 
 

@@ -20,7 +20,7 @@ import pytest
 from mig import paths, wire
 from mig.kernel import libc
 from mig.tasks import Tasks
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 from tests.support.kernel.channels_lab import until
 from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE
@@ -90,9 +90,9 @@ def me(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     fp = store.make_identity()
     links.known().write([(1, "n1", fp)])
     yield fp
-    assert links._relay is not None
-    relay = links._relay.process
-    links.stop()
+    assert relay_control._relay is not None
+    relay = relay_control._relay.process
+    relay_control.stop()
     relay.wait(PATIENCE)  # it ends with its last connection
 
 

@@ -27,7 +27,7 @@ from mig.memory.pager.stream import Stream
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.sender import Sender
 from mig.memory.source.store import Store
-from mig.trust import direct, links, store
+from mig.trust import direct, links, relay_control, store
 from mig.trust.direct import Connection, Direct
 from mig.trust.signed_handshake import SignedHandshake
 from tests.support.waiting import until
@@ -45,7 +45,7 @@ def me(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     direct._context.cache_clear()
     links.known().write([(1, "n1", store.make_identity())])
     yield
-    links.stop()
+    relay_control.stop()
     direct._context.cache_clear()
 
 

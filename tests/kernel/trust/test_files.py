@@ -29,12 +29,12 @@ from mig import paths
 paths.TRUST = Path(sys.argv[1])
 from mig.homefs.client import mount
 from mig.kernel import libc
-from mig.trust import links
+from mig.trust import links, relay_control
 libc.unshare(libc.CLONE_NEWNS)
 libc.mount("none", "/", None, libc.MS_REC | libc.MS_PRIVATE)
 port, token = int(sys.argv[3]), bytes.fromhex(sys.argv[4])
 m = mount.FuseMount(sys.argv[2], *mount.connect("127.0.0.1", port, token, dial=lambda a, p: links.dial(1, a, p)))
-print("mounted", links.pid(), flush=True)
+print("mounted", relay_control.pid(), flush=True)
 for line in sys.stdin:
     print(eval(line), flush=True)
 m.close()

@@ -24,7 +24,7 @@ from mig.kernel.ready import readable
 from mig.messages.home import Hello
 from mig.messages.nodes import AskInfo
 from mig.model import NodeInfo
-from mig.trust import links, spares, store
+from mig.trust import links, relay_control, spares, store
 from mig.trust.rejected_peers import Strangers
 from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE
@@ -42,7 +42,7 @@ def me(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     fp = store.make_identity()
     links.known().write([(1, "n1", fp)])
     yield fp
-    links.stop()
+    relay_control.stop()
 
 
 @pytest.fixture
@@ -327,10 +327,10 @@ import asyncio, socket, sys
 from pathlib import Path
 from mig import paths
 paths.TRUST = Path({str(paths.TRUST)!r})
-from mig.trust import links
+from mig.trust import links, relay_control
 async def main():
     s = await links.connect(1, "127.0.0.1", {listener.getsockname()[1]})
-    socket.send_fds(socket.socket(fileno=int(sys.argv[1])), [str(links.pid()).encode()], [s.fileno()])
+    socket.send_fds(socket.socket(fileno=int(sys.argv[1])), [str(relay_control.pid()).encode()], [s.fileno()])
     sys.stdin.read()
 asyncio.run(main())
 """
@@ -394,7 +394,7 @@ def test_what_is_lost_is_sent_again_soon() -> None:
 def test_a_relay_that_was_killed_is_replaced(listener: socket.socket) -> None:
     async def main() -> None:
         a, b = await pair(listener)
-        subprocess.run(["kill", "-9", str(links.pid())], check=True)
+        subprocess.run(["kill", "-9", str(relay_control.pid())], check=True)
         for s in (a, b):
             with pytest.raises((EOFError, OSError)):
                 await wire.arecv(s)

@@ -21,7 +21,7 @@ AS_USER = "os.setgroups([]); os.setgid(1000); os.setuid(1000)"
 _TRUST = "from pathlib import Path; from mig import paths; paths.TRUST = Path({!r})\n"
 _SERVER = """
 import socket, sys
-from mig.trust import links, store
+from mig.trust import links, relay_control, store
 links.known().write([(1, "n1", store.make_identity())])
 relay = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 relay.connect({barrier!r})
@@ -46,7 +46,7 @@ class RelayedHost(Host):
     def __init__(self, home: RelayedHome) -> None:
         code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
         if home.writes_behind:
-            code = code.replace("print(", "mount.links.start_write_behind(); print(")
+            code = code.replace("print(", "mount.relay_control.start_write_behind(); print(")
         super().__init__(home, os.urandom(16).hex(), checked=False, code=code)
 
 

@@ -37,7 +37,7 @@ ATOMIC: dict[str, dict[str, str]] = {
     "mig/kernel/openers.py": {"self.fd": "fanotify takes a whole response or none"},
     "mig/network/sockets.py": {"link": PACKET},
     "mig/spawn.py": {"sock": PACKET},
-    "mig/trust/links.py": {"_running().control": PACKET, "_relay.control": PACKET},
+    "mig/trust/relay_control.py": {"_running().control": PACKET, "_relay.control": PACKET},
     "tools/omtools/moslab/enter.py": {"self.conn": "one byte"},
     "tools/omtools/moslab/init.py": {"report_w": PIPE, "3": PIPE},
 }
