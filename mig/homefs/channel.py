@@ -106,7 +106,7 @@ class Channel:
                 self._dispatch(message, request, credentials)
             self._home.operations.nodes.end_request()
             if self._replies.delayed:
-                self._replies.send()
+                self._replies.sendall()
             if self._has_postponed:
                 self._has_postponed = False
                 self._home.process_changes()
@@ -125,7 +125,7 @@ class Channel:
         r.uid, r.changes = uid, ()
         r.body = m[p.IN_HEADER.size :]
         if delayed := len(self._replies.delayed):  # more acknowledged writes may be waiting for room in the window
-            self._replies.send() if delayed >= _BATCH or r.cache & p.IS_ANSWERED else self._replies.send_soon()
+            self._replies.sendall() if delayed >= _BATCH or r.cache & p.IS_ANSWERED else self._replies.send_soon()
         if r.cache & p.IS_ANSWERED:
             self._execute_answered(op, r, gid, credentials)
             self._home.operations.nodes.end_request()
@@ -248,7 +248,7 @@ class Channel:
         is_overtaken = partial(self._home.invalidator.may_have_invalidated, since=began)
         reply = late_replies.shorten(op, reply, time.monotonic() - began, is_overtaken)
         try:
-            self._replies.send(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, unique) + reply)
+            self._replies.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(reply), 0, unique) + reply)
         except OSError:
             pass  # the connection is gone, and the mount with it
 
@@ -327,14 +327,14 @@ class Channel:
         if unique & (p.PREFETCH_NUMBER | p.SYNC_NUMBER) and not unique & p.DROP_ALL and threading.get_ident() == self._thread:
             self._replies.delay(message)
         else:
-            self._replies.send(message)
+            self._replies.sendall(message)
 
     def _answer(self, r: Request, reply: bytes | int) -> None:
         if not isinstance(reply, int):
             return self._reply(r.unique, 0, reply)
         n = p.OUT_HEADER.size + reply
         p.OUT_HEADER.pack_into(r.buffer, 0, n, 0, r.unique)
-        self._replies.send(r.buffer[:n])
+        self._replies.sendall(r.buffer[:n])
 
 
 def _may_wait(messages: memoryview, length: int, op: int) -> bool:

@@ -24,7 +24,7 @@ class ReplySender:
         self.delayed: list[bytes] = []
         self._ticks = 0  # left to the timer; 0: it has no thread
 
-    def send(self, message: bytes | memoryview = b"") -> None:
+    def sendall(self, message: bytes | memoryview = b"") -> None:
         """Send the delayed replies, and then ``message``."""
         with self._lock:
             if self.delayed:
@@ -33,7 +33,7 @@ class ReplySender:
                 self._sock.sendall(message)
 
     def delay(self, message: bytes) -> None:
-        """Keep ``message`` for the next :meth:`send`."""
+        """Keep ``message`` for the next :meth:`sendall`."""
         with self._lock:
             self.delayed.append(message)
 
@@ -46,7 +46,7 @@ class ReplySender:
                 threading.Thread(target=self._tick, name="replies", daemon=True).start()
         except RuntimeError:  # no thread can be started
             self._ticks = 0
-            self.send()
+            self.sendall()
 
     def _tick(self) -> None:
         is_last = False
@@ -56,4 +56,4 @@ class ReplySender:
                 self._ticks -= 1
                 is_last = not self._ticks
             with contextlib.suppress(OSError):  # the connection's own thread gets the error too
-                self.send()
+                self.sendall()

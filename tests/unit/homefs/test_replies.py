@@ -25,7 +25,7 @@ def test_delayed_replies_go_with_the_next_one(ends):
     sender.delay(b"a")
     sender.delay(b"b")
     for message in (memoryview(b"c"), b"", b"d"):
-        sender.send(message)
+        sender.sendall(message)
     assert [host.recv(9), host.recv(9)] == [b"abc", b"d"]
 
 
