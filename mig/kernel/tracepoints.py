@@ -5,6 +5,7 @@ Each event of a cgroup adds about 0.1 µs to every context switch into or out of
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -56,6 +57,18 @@ def keep_registered() -> None:
 def anchors() -> set[int]:
     """Return the descriptors that :func:`keep_registered` holds."""
     return set((_anchors or {}).values())
+
+
+def online_cpus() -> set[int]:
+    """Return an ID for each online CPU, which changes whenever the CPU comes online, as all but one do after a suspend.
+
+    The events of a cgroup or of all processes miss every hit on a CPU with a newer ID, without an error.
+    """
+    found = set()
+    for cpu in _CPUS:
+        with contextlib.suppress(OSError):  # the directory exists only while the CPU is online
+            found.add(os.stat(f"/sys/devices/system/cpu/cpu{cpu}/topology").st_ino)
+    return found
 
 
 class Counter:

@@ -40,8 +40,8 @@ def pool(request: pytest.FixtureRequest, package: Path, tmp_path_factory: pytest
     directory = tmp_path_factory.mktemp("machines")
     machines: list[Machine] = []
     try:
-        for number, release, cpu in ((1, kind.home, kind.home_cpu), (2, kind.host, kind.host_cpu)):
-            machines.append(Machine(number, image(release, package, kind.packages), directory, cpu))
+        for number, release, cpu, cores in ((1, kind.home, kind.home_cpu, 1), (2, kind.host, kind.host_cpu, kind.host_cores)):
+            machines.append(Machine(number, image(release, package, kind.packages), directory, cpu, cores))
         made = Pool(*machines, kind.mosrun)
         made.both(Machine.booted)
         made.install(package)

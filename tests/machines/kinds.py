@@ -14,6 +14,7 @@ class Kind:
     host: str = "trixie"
     home_cpu: str = "max"
     host_cpu: str = "max"
+    host_cores: int = 1
     mosrun: str = ""
     """What is typed before a command that is to move."""
     packages: tuple[str, ...] = ()
@@ -24,6 +25,7 @@ class Kind:
 
 
 ALIKE = [Kind("alike")]
+TWO_CORES = [Kind("cores", host_cores=2)]
 SLURM = [Kind("slurm", packages=("slurmd", "slurmctld", "slurm-client", "munge", "nfs-kernel-server"))]
 ALL = [
     *ALIKE,

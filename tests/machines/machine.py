@@ -27,14 +27,14 @@ class Machine:
     """``vm1`` or ``vm2``.  The two are joined by a cable, and by nothing else; both have a second card that leads nowhere, as many machines
     have one of a container runtime: the tests come in there."""
 
-    def __init__(self, number: int, image: Image, directory: Path, cpu: str = "max") -> None:
+    def __init__(self, number: int, image: Image, directory: Path, cpu: str = "max", cores: int = 1) -> None:
         self.name, self.image, self.directory = f"vm{number}", image, directory
         self._console, self._monitor = directory / f"{self.name}.console", directory / f"{self.name}.monitor"
         cable = directory / "cable"
         end = "on" if number == 1 else "off"
         argv: list[str | Path] = [
             QEMU, "-name", self.name, "-nodefaults", "-display", "none", "-machine", "q35", "-accel", "tcg,thread=multi",
-            "-cpu", f"{cpu},la57=off", "-smp", "1", "-m", "1280", "-kernel", image.kernel, "-initrd", image.initrd,
+            "-cpu", f"{cpu},la57=off", "-smp", str(cores), "-m", "1280", "-kernel", image.kernel, "-initrd", image.initrd,
             "-append", f"root=/dev/vda rw console=ttyS0 systemd.hostname={self.name} {QUICK}",
             "-serial", f"file:{self._console}", "-qmp", f"unix:{self._monitor},server=on,wait=off",
             "-drive", f"file={image.disk},format=raw,if=none,id=disk,snapshot=on,cache=unsafe", "-device", "virtio-blk-pci,drive=disk",

@@ -15,12 +15,13 @@ from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.cell.resources.mount_table import MountTableReads
 from mig.kernel.fanotify import ListingDetector
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, online_cpus
 from mig.messages.migration import HomesNetwork
 from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge, without
 
 _AT_HOME, _UNMOVED = "run it at home (mosrun -h)", "if it looks for other programs, run it without moves or checkpoints"
+_UNCHECKED = "cannot check whether its locks, seeks, watches and searches for processes work as at home"
 _LOOKUPS = {
     "newfstatat": "filename", "statx": "filename", "openat": "filename", "access": "filename", "faccessat": "filename",
     "faccessat2": "filename", "readlink": "path", "readlinkat": "pathname", "open": "filename", "newstat": "filename",
@@ -116,6 +117,7 @@ class CallWarnings:
         self._detectors: list[tuple[_Detector, str]] = []
         self._failure: OSError | None = None
         self._has_reported_failure = False
+        self._traced_cpus: set[int] | None = online_cpus()  # None: another one has been reported
 
     def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange], *, is_in_proc: bool = False) -> None:
         """Detect searches of ``proc``, the cell's /proc: a listing, or a lookup of a PID outside ``own``.
@@ -228,8 +230,10 @@ class CallWarnings:
                 detector.close()
         if self._failure is not None and not self._has_reported_failure:
             self._has_reported_failure = True
-            what = f"{self._node} cannot check whether its locks, seeks, watches and searches for processes work as at home"
-            due.append(f"{what} ({self._failure}); run mosctl doctor there, or {_AT_HOME}")
+            due.append(f"{self._node} {_UNCHECKED} ({self._failure}); run mosctl doctor there, or {_AT_HOME}")
+        if self._traced_cpus is not None and online_cpus() - self._traced_cpus:
+            self._traced_cpus = None
+            due.append(f"after a suspend or CPU hotplug, {self._node} {_UNCHECKED}; if it uses them, check its results")
         return due
 
     def close(self) -> None:
