@@ -9,6 +9,7 @@ import os
 import signal
 import time
 
+from mig.cell.children.signals import parents_first
 from mig.cell.namespaces.cell import Cell
 from mig.cell.overdue_waits import OverdueWaits
 from mig.criu import images
@@ -76,6 +77,15 @@ class Guest:
                 out[p] = procfs.inner(p)
         return out
 
+    def in_group(self, group: int | None) -> list[int]:
+        """Return the host PIDs of the members of the cell's process group ``group``, parents first."""
+        parents = {}
+        for p in self.pids():
+            with contextlib.suppress(ProcessLookupError):
+                if group_of(p) == group:
+                    parents[p] = procfs.stat(p).ppid
+        return parents_first(parents)
+
     def ends(self) -> bool:
         """Return whether the guest or the whole cell is exiting, in which case a closed descriptor is not a deliberate close."""
         if not self.has_root:
@@ -121,11 +131,9 @@ class Guest:
                 self.cell.signal(0)  # after the root's exit, its PID may be another's
                 self.kill(self.pid, sig, origin)
                 return
-            own = procfs.stat(self.pid).pgid
-            for p in self.pids():
+            for p in self.in_group(group_of(self.pid)):
                 with contextlib.suppress(ProcessLookupError):
-                    if procfs.stat(p).pgid == own:
-                        self.kill(p, sig, origin)
+                    self.kill(p, sig, origin)
 
     def kill(self, pid: int, sig: int, origin: Origin | None, *, reaches_parts: bool = False) -> None:
         """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
@@ -166,6 +174,11 @@ class Guest:
             with contextlib.suppress(ProcessLookupError):
                 rss += procfs.rss(p)
         return rss
+
+
+def group_of(pid: int) -> int:
+    """Return the process's group as the cell numbers it. Raises ``ProcessLookupError``."""
+    return int(procfs.status_lines(pid, b"NSpgid")[0][-1])
 
 
 def _runnable(pids: list[int]) -> dict[int, int]:

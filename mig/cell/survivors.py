@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from mig import timeouts
-from mig.cell.guest import Guest
+from mig.cell.guest import Guest, group_of
 from mig.cell.resources.proxies import Proxies
 from mig.deputy.duplicates import WINDOW_S, DuplicateFilter
 from mig.kernel import procfs
@@ -75,7 +75,7 @@ class Survivors:
         for pid in self._guest.orphans():
             with contextlib.suppress(ProcessLookupError):
                 stat = procfs.stat(pid)
-                ranks.append((stat.tty_nr == 0, _group(pid) != self._root_group, stat.start, pid))
+                ranks.append((stat.tty_nr == 0, group_of(pid) != self._root_group, stat.start, pid))
         if ranks:
             self._guest.elect(min(ranks)[-1])
 
@@ -156,14 +156,4 @@ class Survivors:
                         self._guest.kill(pid, sig, origin)
 
     def _in_root_group(self) -> list[int]:
-        members = []
-        for pid in self._guest.pids():
-            with contextlib.suppress(ProcessLookupError):
-                if _group(pid) == self._root_group:
-                    members.append(pid)
-        return members
-
-
-def _group(pid: int) -> int:
-    """Return the process's group as the cell numbers it."""
-    return int(procfs.status(pid).fields["NSpgid"].split()[-1])
+        return self._guest.in_group(self._root_group)

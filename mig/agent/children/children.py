@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable, Collection, Mapping
 
 from mig import timeouts, wire
@@ -17,6 +18,7 @@ from mig.agent.children.deputies import ChildDeputies
 from mig.agent.children.parent_death import ParentDeath
 from mig.agent.children.reservations import Reservations
 from mig.agent.children.signal_gap import SignalGap
+from mig.agent.children.signal_order import fatal_mask, have_reported
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
@@ -36,6 +38,7 @@ log = logging.getLogger(__name__)
 _RETRY_S = 0.02
 """Seconds between two passes over the deputies while some do not match the last scan. The usual passes only look for a SIGSTOP."""
 _RETRIES = 10
+_REPORT_POLL_S = 0.002
 _MOST_LISTED = 1024
 """How many children ``mosps`` lists for one guest."""
 _MOST_PROCESSES = 65536
@@ -61,7 +64,11 @@ class Children:
         self._scanning_epochs: set[int] = set()
         """The epochs whose keepers scan; a keeper of an older version does not."""
         self._covered: tuple[int, list[int]] = 0, []
+        self._created = 0  # deputies, as of ``_covered``
         self._queued: list[ChildSignal] = []
+        self._depths: dict[int, int] = {}
+        """The number of ancestors of each process whose signal is queued, or may be repeated after a restart."""
+        self._ordering: asyncio.Future[None] | None = None
         self._checkpoints: dict[int, tuple[set[int], list[ChildSignal]]] = {}
         """For each checkpoint, its processes and the signals that they have received since."""
         self._reported: set[str] = set()
@@ -71,7 +78,7 @@ class Children:
         deputy.before_replacing, deputy.warn = self.watch_signals, self.report_and_warn
         self.parent_death = ParentDeath(guest, keepers, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
-        self._is_closed = self._has_missed_process = False
+        self._is_closed = self._has_missed_process = self._is_restarted = False
 
     async def run(self) -> None:
         """Keep the deputies and reservations up to date, until cancelled."""
@@ -99,9 +106,16 @@ class Children:
                 self._guest.update(children=self._deputies.shown()[:_MOST_LISTED])
             elif self._deputy.link is not None:
                 await self._deputy.collect_child_signals()
-            if (covered := (self._epoch, self._deputies.covered())) != self._covered and self._epoch == self._guest.life.epoch:
-                self._covered = covered
-                self._keepers.send(Covered(pids=covered[1]))
+            self._send_covered()
+
+    def _send_covered(self) -> None:
+        """Tell the keeper which processes have deputies. One that was killed counts until its signal is sent."""
+        epoch, waiting = self._guest.life.epoch, {m.pid for m in self._queued}.intersection(self._covered[1])
+        if epoch == self._epoch or (self._can_send and not self._is_restarted):  # a restart revives processes that have no deputy
+            self._created = self._deputies.created
+            before, self._covered = self._covered, (epoch, sorted(waiting.union(self._deputies.covered())))
+            if self._covered != before:
+                self._keepers.send(Covered(pids=self._covered[1]))
 
     async def watch_signals(self, pids: Collection[int], since_ns: int | None = 0) -> None:
         """Detect the signals that miss these children until they have their deputies; see :class:`SignalGap`."""
@@ -209,7 +223,7 @@ class Children:
     def _on_scan(self, epoch: int, scan: Processes) -> None:
         deputies = self._deputies
         if epoch != self._epoch:
-            self._epoch = epoch
+            self._epoch, self._is_restarted = epoch, False
             deputies.forget_kills()
         known = deputies.processes | {p.pid: p for p in map(Process.from_map, scan.changed)}
         if (root := known.pop(self._guest.facts.pid, None)) is not None:
@@ -331,6 +345,7 @@ class Children:
     def on_restart(self, number: int) -> None:
         """The guest restarts from checkpoint ``number``, so its processes must get their signals since then again."""
         self._queued = list(self._checkpoints[number][1]) if number in self._checkpoints else self._queued
+        self._is_restarted = True
 
     # -- as the owner of the deputies ------------------------------------------------------------------------------------------
 
@@ -340,7 +355,8 @@ class Children:
 
     def is_scanned(self, pid: int) -> bool:
         """See :class:`mig.agent.children.deputies.Owner`."""
-        return (k := self._keepers.current) is None or k.stops.is_scanned(pid)
+        is_waiting = any(m.pid == pid for m in self._queued)
+        return not is_waiting and ((k := self._keepers.current) is None or k.stops.is_scanned(pid))
 
     def forward(self, m: ChildSignal) -> None:
         """Send a signal to the keeper, or queue it while the guest is being moved, dumped, stored or restarted."""
@@ -350,20 +366,52 @@ class Children:
         for pids, signals in self._checkpoints.values():
             if m.pid in pids:
                 signals.append(without_sender)
+        self._depths[m.pid] = len(self._deputies.ancestors(m.pid))
         self._queued.append(m if self._guest.life.is_reachable else without_sender)
         self.flush()
         self._due.set()
 
+    @property
+    def _can_send(self) -> bool:
+        return self._guest.life.can_signal and self._guest.life.epoch in self._scanning_epochs
+
     def flush(self) -> None:
-        """Send the queued signals, if they can be delivered now."""
-        if self._guest.life.can_signal and self._guest.life.epoch in self._scanning_epochs:
-            for m in self._queued:
-                self.send_signal(m)
-            self._queued.clear()
+        """Send the queued signals, if they can be delivered now. For their order, see :mod:`mig.agent.children.signal_order`."""
+        if self._can_send and (self._ordering is None or self._ordering.done()):
+            if fatal_mask(self._queued):
+                self._ordering = self._guest.tasks.spawn(self._send_after_ancestors())
+            else:
+                self._send_queued()
+
+    async def _send_after_ancestors(self) -> None:
+        while self._can_send and self._deputy.has_originals and self.root() is None:  # the root's signals wait for its deputy
+            await asyncio.sleep(_RETRY_S)
+        deadline, first_ticks = time.monotonic() + timeouts.DEPUTY(), dict[DeputyLink, int]()
+        while self._can_send:
+            root = self.root() if self._guest.life.root is Root.ALIVE else None
+            ancestors = filter(None, [*self._deputies.above({m.pid for m in self._queued}), root])
+            if have_reported(ancestors, fatal_mask(self._queued), first_ticks):
+                break
+            if time.monotonic() > deadline:
+                what = "a signal may have reached a child before its parent, whose deputy did not run"
+                self.report_and_warn(f"{what}; if it was meant for both, check whether the parent went on to its next command")
+                break
+            await asyncio.sleep(_REPORT_POLL_S)
+        if self._can_send:
+            self._send_queued()
+
+    def _send_queued(self) -> None:
+        self._queued.sort(key=lambda m: self._depths.get(m.pid, 0))
+        for m in self._queued:
+            self.send_signal(m)
+        self._queued.clear()
+        self._depths = {pid: n for pid, n in self._depths.items() if any(pid in pids for pids, _ in self._checkpoints.values())}
 
     def send_signal(self, m: home.Signal | ChildSignal) -> None:
         """Send a signal for any process of the guest to the present keeper, and warn if that will drop its value."""
         self.parent_death.report_exit()  # a signal must not overtake an exit that has come before it
+        if self._covered[0] != self._guest.life.epoch or self._deputies.created != self._created:
+            self._send_covered()  # or the keeper would not recognize a signal to a group
         is_older = (k := self._keepers.current) is not None and not k.delivers_origins
         if is_older and m.origin is not None and m.origin.value:
             where = self._guest.row.where

@@ -17,7 +17,6 @@ from mig import timeouts
 from mig.agent.children import spawn
 from mig.agent.children.group_monitor import GroupMonitor
 from mig.agent.children.signal_clock import SignalClock
-from mig.agent.children.signal_order import SignalOrder
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
@@ -70,6 +69,8 @@ class ChildDeputies:
         self.clock = SignalClock(self._links, tasks)
         self.processes: dict[int, Process] = {}
         self.root: Process | None = None
+        self.created = 0
+        """How many deputies have been created."""
         self._owner = owner
         self._children: dict[int, _Child] = {}
         self._ending: set[DeputyLink] = set()
@@ -84,7 +85,7 @@ class ChildDeputies:
         self._root_ids = (0, 0)
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
         self._monitor = GroupMonitor(self._on_group_signal)
-        self._duplicates, self._order = DuplicateFilter(), SignalOrder()
+        self._duplicates = DuplicateFilter()
 
     def _links(self) -> list[DeputyLink]:
         everyone = [self._owner.root(), self._monitor.deputy, *(child.deputy for child in self._children.values())]
@@ -269,6 +270,7 @@ class ChildDeputies:
         with contextlib.suppress(ProcessLookupError):
             deputy = self._link(made, lambda s: self._on_signal(p.pid, s), lambda d: self._on_exit(p.pid, d))
             self._children[p.pid] = _Child(p, deputy)
+            self.created += 1
 
     def _is_waiting_for_parent(self, p: Process) -> bool:
         lacks_deputy = p.ppid in self.processes and p.ppid not in self._children
@@ -379,16 +381,19 @@ class ChildDeputies:
             child.is_stopped = False
         # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
         if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
-            self._order.let_go_first(self._ancestors(child), s.sig)
             self._forward(pid, s.sig, s.pid, s.origin, is_direct=True)
 
-    def _ancestors(self, child: _Child) -> list[DeputyLink]:
-        """Return the deputies of the root and of the child's other ancestors, oldest first."""
-        line = [child]
-        while (parent := self._children.get(line[-1].process.ppid)) is not None and parent not in line:
-            line.append(parent)
-        everyone = [self._owner.root(), *(ancestor.deputy for ancestor in reversed(line[1:]))]
-        return [d for d in everyone if d is not None and d.deputy.sock.fileno() >= 0 and not d.gone.is_set()]
+    def ancestors(self, pid: int) -> list[int]:
+        """Return the ancestors of a process below the root, according to the latest scan."""
+        line = {pid: None}
+        while pid in self.processes and (pid := self.processes[pid].ppid) in self.processes and pid not in line:
+            line[pid] = None
+        return list(line)[1:]
+
+    def above(self, pids: Collection[int]) -> list[DeputyLink]:
+        """Return the deputies of those ancestors of all ``pids``, children before their parents."""
+        depths = {p: depth for pid in pids for depth, p in enumerate(reversed(self.ancestors(pid))) if p in self._children}
+        return [self._children[p].deputy for p in sorted(depths, key=depths.__getitem__, reverse=True)]
 
     def _on_group_signal(self, sig: int, sender: int, origin: Origin | None) -> None:
         for pid in self.processes.keys() - self.covered():

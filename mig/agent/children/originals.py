@@ -48,12 +48,12 @@ class Originals:
                         thread.setsigmask(ALL_SIGNALS)
 
     def collect(self) -> list[ChildSignal]:
-        """Return the signals that processes have sent to them since the previous call."""
+        """Return the signals that processes have sent to them since the previous call, those for parents first."""
         found: list[ChildSignal] = []
         with self._lock:
-            for pid in sorted(self._living):
+            for pid in [p for p in reversed(self._tree) if p in self._living]:  # so a parent's is never found later than its child's
                 try:
-                    found += self._collect(pid)
+                    found[:0] = self._collect(pid)
                 except (OSError, TraceeDied) as e:
                     log.info("cannot read the signals of the original %d: %s", pid, e)
                     if not procfs.is_dying(pid):  # else the next pass reports its death

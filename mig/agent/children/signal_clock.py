@@ -19,7 +19,7 @@ from mig.tasks import POLL_S, Tasks
 _SLACK_S = 0.2
 """How far the clock advances while a report is outstanding."""
 _FIRST_POLL_S, _PAUSE_S = 0.002, 0.05
-_FLOODED_TICKS = 2
+FLOODED_TICKS = 2
 """The CPU time after which a deputy that is never idle has reported its earlier signals."""
 
 
@@ -74,15 +74,15 @@ class SignalClock:
             pause = min(POLL_S, 2 * pause)
             busy.intersection_update(self._deputies())
             for deputy in list(busy):
-                if (ticks := busy_ticks(deputy.deputy.pid)) is None or ticks >= first.setdefault(deputy, ticks) + _FLOODED_TICKS:
+                if (ticks := busy_ticks(deputy.deputy.pid)) is None or ticks >= first.setdefault(deputy, ticks) + FLOODED_TICKS:
                     busy.remove(deputy)
                 deputy.drain()
 
 
-def busy_ticks(pid: int) -> int | None:
-    """Return the CPU time of a deputy in clock ticks, or None if it has nothing to report, or is stopped."""
+def busy_ticks(pid: int, mask: int = -1) -> int | None:
+    """Return the CPU time of a deputy in clock ticks, or None if it has no signal in ``mask`` to report, or is stopped."""
     with contextlib.suppress(ProcessLookupError):
         pending, stat = procfs.status(pid).shd_pending, procfs.stat(pid)
-        if stat.state in "RD" or (pending and stat.state in "St"):
+        if stat.state in "RD" or (pending & mask and stat.state in "St"):
             return stat.utime + stat.stime
     return None

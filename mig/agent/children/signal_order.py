@@ -7,30 +7,30 @@ command, or exit with status 0, before it got the signal itself.
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Iterable
-from weakref import WeakSet
 
-from mig.agent.children.signal_clock import busy_ticks
+from mig.agent.children.signal_clock import FLOODED_TICKS, busy_ticks
 from mig.agent.deputy_link import DeputyLink
+from mig.kernel import procfs
+from mig.kernel.ptrace import STOP_SIGNALS
+from mig.messages.children import ChildSignal
 
-_ORDERED = frozenset((signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGABRT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM))
-"""The signals with which programs are ended. Others may come in floods."""
-_WAIT_S, _POLL_S = 0.5, 0.001
+_HARMLESS = {signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH, signal.SIGCONT, *STOP_SIGNALS}
 
 
-class SignalOrder:
-    """The order of the reports of one guest's deputies."""
+def fatal_mask(signals: Iterable[ChildSignal]) -> int:
+    """Return the mask of those signals that end a process by default."""
+    return sum(1 << (sig - 1) for sig in {m.sig for m in signals} - _HARMLESS if 0 < sig < signal.NSIG)
 
-    def __init__(self) -> None:
-        self._stalled: WeakSet[DeputyLink] = WeakSet()
-        """Those that have not been idle since a wait for them timed out."""
 
-    def let_go_first(self, ancestors: Iterable[DeputyLink], sig: int) -> None:
-        """Handle the reports of ``ancestors``, oldest first, before a descendant's of ``sig``. Blocks briefly while one is busy."""
-        for deputy in ancestors if sig in _ORDERED else ():
-            deadline = time.monotonic() + _WAIT_S * (deputy not in self._stalled)
-            while (is_busy := busy_ticks(deputy.deputy.pid) is not None) and time.monotonic() < deadline:
-                time.sleep(_POLL_S)
-            self._stalled.add(deputy) if is_busy else self._stalled.discard(deputy)
-            deputy.drain()
+def have_reported(deputies: Iterable[DeputyLink], mask: int, first_ticks: dict[DeputyLink, int]) -> bool:
+    """Handle the deputies' reports in turn. Return False if one may yet report a signal in ``mask``, or its own SIGKILL.
+
+    ``first_ticks`` keeps their CPU times between the calls of one wait.
+    """
+    for deputy in deputies:
+        ticks = busy_ticks(pid := deputy.deputy.pid, mask)
+        if procfs.is_dying(pid) or (ticks is not None and ticks < first_ticks.setdefault(deputy, ticks) + FLOODED_TICKS):
+            return False
+        deputy.drain()
+    return True

@@ -16,7 +16,7 @@ from functools import partial
 from mig import wire
 from mig.cell.agent_link import AgentLink
 from mig.cell.children.scan import MIN_AGE_S, Scanner
-from mig.cell.children.signals import GroupSignals, Receiver
+from mig.cell.children.signals import GroupSignals, Receiver, parents_first
 from mig.cell.guest import Guest
 from mig.cell.resources.output_order import OutputOrder
 from mig.errors import CannotMove
@@ -259,11 +259,10 @@ class ProcessReporter:
         """Signal the members of the group in which the root has left, except the root. Reverse deputies pass it on to their parts."""
         assert self._running is not None
         guest = self._running[0]
-        for here, pid in guest.numbers().items():
+        for here in guest.in_group(self._facts.pgid):
             with contextlib.suppress(ProcessLookupError):
                 status = procfs.status(here)
-                is_member = pid != self._facts.pid and int(status.fields["NSpgid"].split()[-1]) == self._facts.pgid
-                if is_member and self._facts.uid in (0, *status.uids[0:3:2]):
+                if status.nspid[-1] != self._facts.pid and self._facts.uid in (0, *status.uids[0:3:2]):
                     guest.kill(here, sig, origin, reaches_parts=True)
 
     def _deliver(self, pid: int, here: int | None, sig: int, sender: int, origin: Origin | None, send: Callable[[], None]) -> None:
@@ -282,9 +281,9 @@ class ProcessReporter:
             return
         send()
         for _ in range(_SWEEPS if broadcast.is_for_group else 0):
-            if not (missed := broadcast.missed(members())):
+            if not (missed := broadcast.missed(group := members())):
                 break
-            for other in sorted(missed):
+            for other in filter(missed.__contains__, parents_first(group)):
                 broadcast.reach(_receiver(other, self._host_pids.get(other), sig))
                 signals.note_inferred(other, key, now)
                 self._kill({other}, sig, origin)

@@ -20,6 +20,18 @@ Group = Mapping[int, int]
 """The members of a process group, each with its parent."""
 
 
+def parents_first(group: Group) -> list[int]:
+    """Return the members in the order in which to signal them, so that none sees its child die of the signal. PIDs wrap around."""
+    order: dict[int, None] = {}
+    for pid in group:
+        line = []
+        while pid in group and pid not in order and pid not in line:
+            line.append(pid)
+            pid = group[pid]
+        order |= dict.fromkeys(reversed(line))
+    return list(order)
+
+
 class Receiver(NamedTuple):
     """A process just before a signal is delivered to it."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mig.cell.children.signals import WINDOW_S, GroupSignals, Receiver
+from mig.cell.children.signals import WINDOW_S, GroupSignals, Receiver, parents_first
 
 TERM = (10, 15, 99)
 COVERED = {10, 11, 12}
@@ -62,3 +62,7 @@ def test_single_signals_do_not_add_up() -> None:
 
 def test_one_deputy_proves_nothing() -> None:
     assert also(GroupSignals(), Receiver(10), {10: 0, 13: 10}, {10}) == set()
+
+
+def test_parents_are_signalled_first_after_pids_have_wrapped() -> None:
+    assert parents_first({3: 4, 4: 900, 5: 900, 900: 1}) == [900, 4, 3, 5]
