@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from tests.support.lab.helpers import Shell, file_text, migrate, servant, where
+from tests.support.lab.stalls import row
 from tests.support.lab.survivors import rootless_guest
 
 ORPHANS = """
@@ -250,3 +252,19 @@ def test_a_background_command_keeps_the_terminal_while_the_shell_continues(lab: 
         lab.wait_for(lambda: not lab.guests("n1"), "the guest ends")
     finally:
         shell.c.close(force=True)
+
+
+@pytest.mark.thorough
+def test_the_roots_end_has_its_own_name(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        child = s.ask("subprocess.Popen(['sleep', '600']).pid")
+        s.begin("os.write(1, bytes(100_000)), os._exit(0)")  # its status waits until that is read
+        lab.wait_for(lambda: row(lab, "n1", s.pid)["survivors"], "home knows of the survivor")
+        with ThreadPoolExecutor(1) as background:
+            background.submit(s.last_words)
+            try:
+                (end,) = lab.wait_for(lambda: lab.events("n1", kind="end", pid=s.pid), "the root has ended")
+                assert (end["comm"], rootless_guest(lab)["comm"]) == ("python3", "sleep")
+            finally:
+                lab.signal("n1", child, signal.SIGKILL)

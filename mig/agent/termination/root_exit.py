@@ -38,7 +38,8 @@ class RootExit:
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._children = guest, keepers, deputy, children
         self._resources, self._supervisor, self._report, self._memory_served = resources, supervisor, report, memory_served
-        self._in_root_group = True
+        self._in_root_group, self._has_successor = True, False
+        self._survivors_comm = ""  # the guest has the root's name for as long as it has its PID
         self._substitution: asyncio.Future[None] | None = None
 
     def on_deputy_death(self) -> None:
@@ -108,6 +109,8 @@ class RootExit:
             g.emit("error", "failed", error=f"{comm} ({root}) has exited, but its parent learns that only when its last process has: {e}")
             return RootReported(Root.DEFERRED, may_restart)
         g.rename(successor)
+        g.update(comm=self._survivors_comm or comm)
+        self._has_successor = True
         log.info("continuing as guest %d", g.pid)
         self._resources.set_deputy(successor.pid)
         if self._substitution is None:
@@ -122,7 +125,8 @@ class RootExit:
     def on_survivors(self, m: home.Survivors) -> None:
         """Handle the keeper's report about the survivors."""
         if self._guest.life.root is not Root.ALIVE:
-            self._guest.update(comm=m.comm, survivors=m.pids[:_MOST_LISTED])
+            self._survivors_comm, is_renamed = m.comm, self._has_successor or self._guest.life.root is Root.REAPED
+            self._guest.update(comm=m.comm if is_renamed else self._guest.row.comm, survivors=m.pids[:_MOST_LISTED])
             self._guest.publish()
             self._resources.externals.release(m.closed)
             self._in_root_group = m.in_root_group
