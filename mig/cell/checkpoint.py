@@ -97,6 +97,10 @@ class CheckpointSource(HostSource):
                 await super().undo(step)
                 self.thawed_at = time.monotonic() if step is Step.FREEZE else self.thawed_at
 
+    def may_wait(self) -> bool:
+        """Return True, because a later checkpoint can take this one's place."""
+        return True
+
     async def _unless_aborted(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work``, and raise :class:`MoveFailed` if home aborts the checkpoint meanwhile.
 

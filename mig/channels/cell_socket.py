@@ -11,6 +11,8 @@ from mig.channels.link import Barrier
 from mig.channels.sockets import SocketEnd, find
 
 _LENGTH = struct.Struct("<I")
+_RESET = b"R"
+"""Follows the unread input if a reset does. An older version ignores it."""
 
 
 class CellSocket:
@@ -35,7 +37,7 @@ class CellSocket:
     ) -> None:
         self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost, on_reset=self._reset, barrier=barrier)
         self._connection, self._key, self._pids, self._warn = connection, key, pids, warn
-        self._unread = _unpack(prefix)
+        self._unread, self._end.is_reset = _unpack(prefix)
 
     def start(self) -> None:
         """Deliver the prefix and start forwarding, because the guest runs in this cell now."""
@@ -61,7 +63,7 @@ class CellSocket:
     def rest(self) -> bytes:
         """Remove and return the frozen guest's unread input. :meth:`resume` puts it back."""
         self._unread = self._end.take_back(find(self._pids(), self._key))
-        return b"".join(_LENGTH.pack(len(m)) + m for m in self._unread)
+        return b"".join(_LENGTH.pack(len(m)) + m for m in self._unread) + _RESET * self._end.is_reset
 
     def resume(self) -> None:
         """Put the unread input back and resume forwarding after an aborted move."""
@@ -88,11 +90,11 @@ class CellSocket:
         self._connection.close()
 
 
-def _unpack(prefix: bytes) -> list[bytes]:
+def _unpack(prefix: bytes) -> tuple[list[bytes], bool]:
     out, at = [], 0
     while at + _LENGTH.size <= len(prefix):
         (n,) = _LENGTH.unpack_from(prefix, at)
         at += _LENGTH.size
         out.append(prefix[at : at + n])
         at += n
-    return out
+    return out, prefix[at:] == _RESET

@@ -41,7 +41,7 @@ class Kind(IntEnum):
     PEEK = 14  # u32: no reader is seen waiting; preview up to this many bytes (see mig.channels.preview)
     PREVIEW = 15  # bytes that the sender has and keeps
     CONSUMED = 16  # u32: so many bytes of the PREVIEW were read by the guest
-    PART = 18  # a fragment of a socket message, which the next DATA completes
+    PART = 18  # a fragment of a socket message, which the next DATA completes; if empty, the sender's side reads no more
     RETRACT = 17  # from the sender: the PREVIEW is stale; from the receiver, always: the guest no longer has it
 
 

@@ -75,6 +75,7 @@ class SocketEnd:
     * ``on_lost(error)``: the link was lost before the connection had ended, or before its last data was confirmed.
     * ``on_refused(why)``: either end closed the connection because of what was sent.
     * ``on_reset()``: the stream is about to be closed, and the other end's peer has not read all that ours has sent.
+    * ``on_dropped()``: data is dropped, because our socket's peer has shut down its reading. Called once.
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
     """
@@ -88,6 +89,7 @@ class SocketEnd:
         on_lost: Callable[[Exception], None] = _nothing,
         on_refused: Callable[[str], None] = _nothing,
         on_reset: Callable[[], None] = _nothing,
+        on_dropped: Callable[[], None] = _nothing,
         change: Callable[[bytes], bytes] = bytes,
         barrier: Barrier | None = None,
     ) -> None:
@@ -97,7 +99,7 @@ class SocketEnd:
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
-        self._on_reset = on_reset
+        self._on_reset, self._on_dropped = on_reset, on_dropped
         self._loop = asyncio.get_running_loop()
         self._link: Link | None = None
         self._barrier = barrier
@@ -107,7 +109,8 @@ class SocketEnd:
         self._local_eof = self._hung_up = False  # our socket's peer writes no more; it is gone altogether
         self._remote_eof = self._over = False  # the same for the other end's peer
         self._sent = self._received = 0  # DATA frames on the present link
-        self._has_left_unread = self._is_reset = False  # our socket's peer; the other end's peer
+        self._has_left_unread = self.is_reset = False  # our socket's peer; the other end's peer
+        self._has_sent_shutdown = False  # on the present link
         self._part = bytearray()  # of a message that is not complete yet
         self._out: deque[bytes] = deque()
         self._flushed: list[asyncio.Future[None]] = []
@@ -119,6 +122,7 @@ class SocketEnd:
         self.detach()
         self._part.clear()
         self._credit = self._sent = self._received = 0
+        self._has_sent_shutdown = False
         self._link = Link(sock, self._frame, self._lost)
         self._link.barrier = self._barrier
         self._link.start()
@@ -133,6 +137,7 @@ class SocketEnd:
             self._hangup = HangupWatch(self.end.fileno(), self._has_hung_up)
         if self._local_eof and not self._hung_up:
             self._send(Kind.EOF)
+        self._probe_reader()
         self.resume()
 
     def detach(self) -> None:
@@ -171,6 +176,9 @@ class SocketEnd:
         if frame.kind is Kind.BROKEN and frame.payload in _REFUSED:
             self._on_refused(_REFUSED[frame.payload])
         match frame.kind:
+            case Kind.PART if not frame.payload:
+                if self._connected and not self.closed:
+                    self.end.shutdown(socket.SHUT_RD)
             case Kind.PART:
                 self._part += frame.payload
                 if len(self._part) > MESSAGE:
@@ -186,7 +194,7 @@ class SocketEnd:
                 self._over = True
                 self.detach()
             case Kind.EOF | Kind.BROKEN:
-                self._is_reset |= frame.payload.startswith(_READ) and frame.payload != b"%s%d" % (_READ, self._sent)
+                self.is_reset |= frame.payload.startswith(_READ) and frame.payload != b"%s%d" % (_READ, self._sent)
                 self._remote_eof, self._over = True, self._over or frame.kind is Kind.BROKEN
                 self._flush()
             case Kind.STOP | Kind.FIN:
@@ -238,12 +246,31 @@ class SocketEnd:
                 self._end_all()
             return False
         self.passed += len(data)
+        self._probe_reader()
+        self.is_reset |= self._stream and self._over
         self._sent += 1
         self._credit -= len(data)  # below zero after take_all(): the next credit pays for it
         self._watch()
         for at in range(0, len(data) - MAX_PAYLOAD, MAX_PAYLOAD):
             self._send(Kind.PART, data[at : at + MAX_PAYLOAD])
         self._send(Kind.DATA, data[(len(data) - 1) // MAX_PAYLOAD * MAX_PAYLOAD :] if data else b"")
+        return True
+
+    def _probe_reader(self) -> None:
+        """Find out whether our stream's peer has shut down its reading, which no poll shows."""
+        if self._stream and not (self._remote_eof or self._has_sent_shutdown):
+            try:
+                self.end.send(b"", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            except BrokenPipeError:
+                self._send_shutdown()
+
+    def _send_shutdown(self) -> bool:
+        """After an EPIPE, make the writes of the other end's peer fail too. Return False if ours is gone, which BROKEN reports."""
+        if _is_hung_up(self.end):
+            return False
+        if not self._has_sent_shutdown:
+            self._has_sent_shutdown = True
+            self._send(Kind.PART)  # an older version ignores it
         return True
 
     def _take_all(self) -> None:
@@ -294,6 +321,9 @@ class SocketEnd:
                     continue
                 if e.errno not in _GONE:
                     raise
+                if e.errno == errno.EPIPE and self._send_shutdown():
+                    self._on_dropped()
+                    self._on_dropped = _nothing
                 n, self._has_left_unread = len(data), True  # nobody will ever read it: as good as written
                 self._over = self._over or e.errno == errno.ECONNREFUSED  # a datagram socket that is bound no more
             written += n
@@ -316,7 +346,7 @@ class SocketEnd:
         self._loop.remove_writer(self.end)
         if self._over:
             self._send(Kind.BROKEN)
-            if self._is_reset:
+            if self.is_reset:
                 self._on_reset()
             self._close_end()
             self._on_closed()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import socket
 import time
 
 from mig import losses, timeouts
@@ -32,7 +33,7 @@ class Freezer:
         self.dest, self.group, self.facts, self.pid, self.node = dest, group, facts, pid, node
         self.sandbox = SandboxedSource()
         self._renumbered, self._warning = False, ""
-        self._other_vdso = False
+        self._other_vdso, self._unix_state = False, ""
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
         self.calls: list[restart_syscalls.Call] = []
@@ -154,11 +155,23 @@ class Freezer:
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self.inet = inet.among(self.targets, self.inet)
-            what = transient_states.not_now(self.inet.values())
+            self._unix_state = self._warning = ""
+            self.inet = inet.among(self.targets, self.inet, self._check_unix)
+            what = self._unix_state or transient_states.not_now(self.inet.values())
         if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
             return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
         return f"it has had {what}" if what else ""
+
+    def _check_unix(self, s: socket.socket, pid: int, fd: int) -> None:
+        """Note the state of a unix socket that the dump would change, and not save."""
+        if s.getsockopt(socket.SOL_SOCKET, sockets.SO_PEEK_OFF) >= 0:
+            self._unix_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
+        elif inet.has_error(s):
+            what = f"an unread error (ECONNRESET) of a unix socket, descriptor {fd} of process {procfs.inner(pid)}"
+            if self.may_wait():
+                self._unix_state = what
+            else:
+                self._warning = f"it had to move to {self.dest.node.name}, and gets end of file instead of {what}; {losses.RUN_AGAIN}"
 
     def _wait_for_exiting(self) -> None:
         """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them

@@ -9,7 +9,7 @@ import select
 import socket
 import struct
 import termios
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
 from mig.kernel import libc, netlink, procfs
@@ -31,6 +31,8 @@ _ENDS = ((8, 4), (24, 6))
 _BACKLOG_AT = 24
 """The offset in ``struct tcp_info`` of a listener's number of unaccepted connections."""
 _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+OnUnix = Callable[[socket.socket, int, int], None]
+"""Called for each unix socket that a scan passes, with a duplicate, the PID and the descriptor."""
 
 
 class Memory(NamedTuple):
@@ -164,7 +166,7 @@ def any_udp(its: Iterable[Inet]) -> bool:
     return any(s.protocol == "udp" and s.local[1] for s in its)
 
 
-def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
+def among(targets: procfs.Targets, known: dict[int, Inet], on_unix: OnUnix | None = None) -> dict[int, Inet]:
     """Return the TCP and UDP sockets among these descriptors, by inode. Those in ``known`` are reused, or closed if they are gone.
 
     Raises ``OSError`` if descriptors run out, because a connection that was missed would stay active during the dump.
@@ -180,7 +182,7 @@ def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
                 found[ino] = one
                 continue
             try:
-                if one := _copy(pid, fd):
+                if one := _copy(pid, fd, on_unix):
                     found[os.fstat(one.sock.fileno()).st_ino] = one  # the number may be another socket's by now
                 else:
                     others.add(ino)
@@ -203,7 +205,7 @@ def listening(its: Iterable[Inet]) -> list[int]:
     return sorted({s.local[1] for s in its if s.state == LISTEN})
 
 
-def _copy(pid: int, fd: int) -> Inet | None:
+def _copy(pid: int, fd: int, on_unix: OnUnix | None = None) -> Inet | None:
     copy = libc.pidfd_getfd(pid, fd)
     try:
         sock = socket.socket(fileno=copy)
@@ -212,7 +214,9 @@ def _copy(pid: int, fd: int) -> Inet | None:
         raise
     if sock.family in (socket.AF_INET, socket.AF_INET6) and (name := _PROTOCOLS.get(sock.getsockopt(socket.SOL_SOCKET, _SO_PROTOCOL))):
         return Inet(sock, name, pid, fd)
-    sock.close()
+    with sock:
+        if on_unix is not None and sock.family == socket.AF_UNIX:
+            on_unix(sock, pid, fd)
     return None
 
 

@@ -209,6 +209,48 @@ def test_a_request_that_the_service_has_not_read_does_not_end_like_an_empty_answ
 
 
 @pytest.mark.thorough
+def test_a_reset_does_not_become_an_end_of_file_in_a_move(lab: Any, service: Servant) -> None:
+    """Behind a long answer it is still with the keeper, and moves. In the guest's socket it cannot be restored."""
+    with servant(lab, cwd="/tmp/services") as guest:
+
+        def reset_after(size: int) -> None:
+            guest.do(CONNECT.format(kind="STREAM", name="drops") + "; c.send(b'question')")
+            service.do(f"c, _ = s.accept(); c.recv(1); c.sendall(bytes({size})); c.close()")
+            guest.do("select.select([c], [], [])")
+
+        service.do("global s; s = offers('drops')")
+        guest.move("n2")
+        for size, to, status in ((400_000, "n3", 0), (0, "n2", 1)):
+            reset_after(size)
+            moved = lab.run("n1", f"migrate {guest.pid} {to}")
+            with pytest.raises(AssertionError, match="ConnectionResetError"):
+                guest.do("got = 0\nwhile data := c.recv(1 << 16): got += len(data)")
+            assert (guest.ask("got"), bool(moved.returncode), "ECONNRESET" in moved.stderr) == (size, status, status), moved
+        reset_after(0)
+        guest.move("home")  # which must be possible
+        assert guest.end() == 0 and guest.last_words().count("ECONNRESET") == 1
+
+
+@pytest.mark.thorough
+def test_a_write_to_a_service_that_reads_no_more_fails_or_is_reported(lab: Any, service: Servant) -> None:
+    with servant(lab, cwd="/tmp/services") as guest:
+        service.do("global s; s = offers('deaf')")
+        guest.move("n2")
+        guest.do(CONNECT.format(kind="STREAM", name="deaf"))
+        service.do("c, _ = s.accept(); c.shutdown(socket.SHUT_RD); c.send(b'enough')")
+        with pytest.raises(AssertionError, match="BrokenPipeError"):
+            guest.ask("c.recv(9), c.send(b'more')")
+        assert not lab.events("n1", kind="connection", pid=guest.pid)
+        guest.do(CONNECT.format(kind="STREAM", name="deaf"))
+        service.do("c, _ = s.accept(); c.shutdown(socket.SHUT_RD)")
+        with pytest.raises(AssertionError, match="BrokenPipeError"):
+            guest.do("while True: c.send(b'lost'); time.sleep(0.01)")
+        service.do("c.send(b'answer')")
+        assert guest.ask("c.recv(9)") == b"answer"
+        assert guest.end() == 0 and guest.last_words().count("EPIPE") == 1
+
+
+@pytest.mark.thorough
 def test_a_connection_stays_half_closed_and_keeps_its_options_in_a_move(lab: Any, service: Servant) -> None:
     with servant(lab, cwd="/tmp/services") as guest:
         service.do("global s; s = offers('half')")

@@ -125,11 +125,14 @@ class Externals:
         def refused(why: str) -> None:
             self.on_refused(f"its connection to {name} was ended: {why}; a program that needs this must not leave home (mosrun -h)")
 
+        def dropped() -> None:
+            self.on_refused(f"it has written to {name}, which reads no more; at home it would have got EPIPE, so check its results")
+
         s, name = procfs.status(self.pid), _name(service)
         # Only a new connection can be parsed from its start.
         change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
-        return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused)
+        return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped)
 
     def adopt(self, service: socket.socket) -> tuple[int, SocketEnd]:
         """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach."""
