@@ -61,6 +61,7 @@ def _renamed_error(names: set[str]) -> Changed:
 class HostSource(SourceBase):
     """The steps of one move of ``keeper``'s guest to ``dest``. ``request`` is the agent's part of the prepare message."""
 
+    is_in_cell = True
     leaves = True
     """Whether the guest's cell ends if all steps succeed."""
 
@@ -150,7 +151,7 @@ class HostSource(SourceBase):
                 # After the dump, which would refill the caches, and before the restore, which starts with the last image.
                 await self.keeper.semaphores.drain()
                 expire = self.keeper.ask_agent(self._expire(), departure.Expired)
-                expired, self.rest = await all_of(expire, self.proxies.drain())
+                expired, self.rest = await all_of(expire, self._drain_proxies())
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
                 if expired.error:
                     raise MoveFailed(expired.error)
@@ -173,6 +174,10 @@ class HostSource(SourceBase):
                 self.verify()
                 if self._knows and (renamed := await self._replaced() - self.misnamed):
                     raise _renamed_error(renamed)
+
+    async def _drain_proxies(self) -> dict[int, bytes]:
+        self.check_services()  # only now: a proxy that has closed hands over no unread input
+        return await self.proxies.drain()
 
     async def _hand_over_warnings(self, older: OlderHome) -> None:
         """Collect the frozen guest's warnings for :meth:`carried`, and print them now if a later keeper may be unable to."""

@@ -129,6 +129,7 @@ class _Hider:
         """Write a fake smaps for the remaining processes that have a mapping which CRIU cannot handle. Their memory is not hidden."""
         for p in set(tree) - set(self.pids):
             self._latest.pop(p, None)
+            self._dumped[p] = []  # CRIU reads their flags itself, but saves no seals
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 _, maps = self._maps(p)
                 self.code[p] = hide_memory.first_code(maps)

@@ -77,8 +77,12 @@ def _kib(text: str, name: str) -> int:
 
 def read_areas(pid: int) -> list[Area]:
     """Read and parse a process's smaps, which is slow for much memory. Raises ``ProcessLookupError``."""
+    return parse_smaps(_read_smaps(pid))
+
+
+def _read_smaps(pid: int) -> str:
     try:
-        return parse_smaps(os.fsdecode(read(f"/proc/{pid}/smaps")))
+        return os.fsdecode(read(f"/proc/{pid}/smaps"))
     except FileNotFoundError as e:
         raise ProcessLookupError(3, f"no process {pid}") from e
 
@@ -126,7 +130,8 @@ def has_other_flags(pid: int, dumped: list[Area], *, is_sealed: bool) -> bool:
     ``is_sealed`` says whether the dump includes the process's seals. Raises ``ProcessLookupError``.
     """
     were = {a.line: a.flags for a in dumped}
-    for a in read_areas(pid):
+    text = _read_smaps(pid)
+    for a in parse_smaps(text) if dumped or f" {SEALED} " in text else ():
         flags = set(a.flags.split())
         if _ESSENTIAL & (flags ^ set(were.get(a.line, a.flags).split())):
             return True

@@ -1,23 +1,46 @@
 """Find the obstacles that a tree has acquired since its inspection, and that CRIU would drop without an error.
 
-The tree runs on during the pre-copy, which can take minutes. These checks are fast enough to run beside the dump.
+The tree runs on during the pre-copy, which can take minutes. So its descriptors are inspected again beside the dump, by the same rules,
+but without the slow search for outside processes that share them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import socket
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Mapping
 
-from mig.inspect import sysv
+from mig.inspect import own_sockets, process, sysv
+from mig.inspect.against import ipc
+from mig.inspect.against.obstacle import Obstacle
 from mig.inspect.inet import extra_state
+from mig.inspect.reasons import of_descriptor, sentences
+from mig.inspect.snapshot import Member, TreeSnapshot
+from mig.inspect.sockets import UnixDiag
 from mig.kernel import procfs
 from mig.network.sockets import Inet
 
+_UNDECIDED = ("unix-peer", "proc-file", "kernel-file", "socket-state")
+"""The first three depend on other processes, and fail the dump or restore. CRIU sets a peek offset itself, so the freeze checks that."""
 
-def reasons(members: Sequence[int], sockets: Iterable[Inet]) -> Iterator[str]:
-    """Yield a sentence for each obstacle of a frozen tree. ``members`` begins with its root. Raises ``OSError``."""
-    for pid, objects in sysv.used(members).items():
-        yield f"process {procfs.inner(pid)} uses the System V {objects[0]} of this machine"
-    for s in sockets:
+
+def reasons(root: int, targets: procfs.Targets, inet: Mapping[int, Inet], plain: Collection[int], *, guest: bool) -> list[str]:
+    """Return a sentence for each obstacle of a frozen tree. ``plain``: the sockets in ``inet`` that need no check. Raises ``OSError``."""
+    known, members = {f"socket:[{ino}]" for ino in inet}, {}
+    with contextlib.closing(UnixDiag(root)) as diag:
+        for pid, its in targets.items():
+            fds = [fd for fd, to in its.items() if to not in known and not to.startswith(("anon_inode:", "/dev/pt", "/dev/tty"))]
+            members[pid] = _member(pid, fds, diag, guest=guest)
+    used = {members[pid].pid: objects for pid, objects in sysv.used([root, *targets]).items() if pid in members}
+    scene = TreeSnapshot(tuple(members.values()), own_sockets=guest or own_sockets.declared(root), by_hand=True, sysv=used)
+    found = [o for m in scene.members for f in m.files for o in of_descriptor(scene, m, f) if o.kind not in _UNDECIDED]
+    found += [o for m in scene.members for o in ipc.objects(scene, m)]
+    for s in (s for ino, s in inet.items() if ino not in plain):
         if state := extra_state(s.sock, socket.IPPROTO_TCP if s.protocol == "tcp" else socket.IPPROTO_UDP):
-            yield f"process {procfs.inner(s.pid)} has a {s.protocol.upper()} socket open as descriptor {s.fd}, with {state}"
+            found.append(Obstacle("socket-state", members[s.pid], f"a {s.protocol.upper()} socket", state, s.fd))
+    return sentences(found)
+
+
+def _member(pid: int, fds: Iterable[int], diag: UnixDiag, *, guest: bool) -> Member:
+    files = (process.open_file(pid, procfs.descriptor(pid, fd), diag, guest=guest) for fd in fds)
+    return Member(procfs.inner(pid), procfs.comm(pid), files=tuple(f for f in files if f is not None and not f.rdev))

@@ -69,12 +69,13 @@ def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
         yield from files.of_process(scene, m)
         for f in m.files:
             yield from files.deleted(m, f)
-            yield from _descriptor(scene, m, f)
+            yield from of_descriptor(scene, m, f)
         for v in m.mappings:
             yield from memory.mapped(scene, m, v)
 
 
-def _descriptor(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def of_descriptor(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+    """Yield the obstacles that one descriptor presents."""
     if f.socket is not None:
         yield from sockets.opened(scene, m, f)
     elif f.target.startswith("pipe:"):

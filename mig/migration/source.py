@@ -74,6 +74,7 @@ class SourceBase(Freezer):
 
     lazy = LazyMemory
     """The carrier class for memory that is not in the images."""
+    is_in_cell = False
 
     def __init__(self, mid: str, dest: Destination, group: Cgroup, facts: ProcessFacts, pid: int, node: NodeInfo) -> None:
         super().__init__(dest, group, facts, pid, node)
@@ -104,7 +105,6 @@ class SourceBase(Freezer):
         """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
         self._builds = build_ids.BuildIds()
         self._mapped: dict[str, bool] = {}
-        self._hideable = 0
         self._dumped: Dumped | None = None
         self._files: FileIdentities | None = None
         self.flocks: list[home_locks.Flock] = []
@@ -230,7 +230,6 @@ class SourceBase(Freezer):
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
-        self._hideable = looked.bytes
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
@@ -304,6 +303,14 @@ class SourceBase(Freezer):
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 
+    def check_services(self) -> None:
+        """After the dump, raise :class:`Changed` if an external socket has lost its peer. CRIU's restore would wait for that for ever."""
+        if keys := {e.key for e in self.facts.externals if e.kind == "socket"}:
+            with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
+                held = keys.intersection(to for its in self.targets.values() for to in its.values())
+                if any(diag.ask(int(key[len("socket:[") : -1])) == (inet.ESTABLISHED, 0) for key in held):
+                    raise Changed("a service closed its connection while the move was prepared", hint="try again")
+
     def _choose_plain(self, chosen: asyncio.Future[list[tuple[int, int]]]) -> None:
         places = []
         try:
@@ -330,7 +337,7 @@ class SourceBase(Freezer):
 
         def read() -> tuple[list[Setting], list[images.Lock], dict[str, list[int]]]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
-            if reasons := list(late_obstacles.reasons([self.pid, *self.targets], others)):
+            if reasons := late_obstacles.reasons(self.pid, self.targets, self.inet, self._plain, guest=self.is_in_cell):
                 raise Changed("it changed while the move was prepared", reasons=reasons)
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
             settings = self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
@@ -392,8 +399,7 @@ class SourceBase(Freezer):
             cpu_s=self.guest_cpu_s(),
             realtime=time.time_ns(),
         )
-        if self._hideable:
-            await flag_check.begin(self.dumper, self.forgotten)
+        await flag_check.begin(self.dumper, self.forgotten)
 
     def guest_cpu_s(self) -> float:
         """Return the CPU seconds that the frozen guest and its children have used."""

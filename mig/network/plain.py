@@ -26,7 +26,7 @@ FEW = 8
 """If there are fewer plain connections than this, they are left to CRIU."""
 _MOST_WATCHES = 4
 _TCP, _SOCKET = socket.IPPROTO_TCP, socket.SOL_SOCKET
-_QUEUE, _SEQUENCE, _AGREED, _TIMESTAMP, _WINDOW = 20, 21, 22, 24, 29
+_QUEUE, _SEQUENCE, _AGREED, _TIMESTAMP, _WINDOW, _ULP = 20, 21, 22, 24, 29, 31
 _RECEIVED, _SENT = 1, 2
 _SNDBUFFORCE, _RCVBUFFORCE, _MEMINFO, _BINDTOIFINDEX, _BUF_LOCK = 32, 33, 55, 62, 72
 _HAS_TIMESTAMPS, _HAS_SACK, _HAS_SCALE, _MICROSECONDS = 1, 2, 4, 64
@@ -130,6 +130,8 @@ def save(chosen: Iterable[tuple[Inet, list[Watch]]]) -> Iterator[Saved]:
         if s.pid not in numbers:
             numbers[s.pid] = procfs.inner(s.pid)
         sock, get = s.sock, s.sock.getsockopt
+        if get(_TCP, _ULP, 16):
+            raise NotPlain(f"its connection with {s.remote[0]} has begun to use kernel TLS or another upper layer protocol")
         received, sent, mss, window = _hidden(sock)
         # Checked after the sequence numbers were read, so that no byte that they count is left behind.
         unread, receiving, sending, unsent, _, waiting = _MEMORY.unpack(get(_SOCKET, _MEMINFO, _MEMORY.size))

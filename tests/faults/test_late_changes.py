@@ -75,8 +75,9 @@ def test_a_child_gets_the_right_memory(faults: Faults, guest: Servant, before: s
 
 
 @pytest.mark.thorough
-def test_a_seal_is_kept(faults: Faults, guest: Servant) -> None:
-    moved = migrate_during(faults, guest, "sealed = not libc.syscall(SYS_MSEAL, V(at), L(SIZE), L(0))")
+@pytest.mark.parametrize("mode", ["auto", "full"])
+def test_a_seal_is_kept(faults: Faults, guest: Servant, mode: str) -> None:
+    moved = migrate_during(faults, guest, "sealed = not libc.syscall(SYS_MSEAL, V(at), L(SIZE), L(0))", "n2", "--mode", mode)
     assert moved.returncode == 0, moved
     assert guest.ask("bool(libc.mprotect(V(at), L(SIZE), mmap.PROT_READ)) == sealed")  # mseal needs Linux 6.10
 
@@ -131,3 +132,44 @@ def test_the_flags_of_a_large_process_are_verified_too(faults: Faults, guest: Se
     assert moved.returncode == 0, moved
     guest.do("del ballast")
     assert guest.ask("in_child()") == 0
+
+
+LATE = {
+    "SO_PEEK_OFF": "unix.setsockopt(socket.SOL_SOCKET, 42, 0)",
+    "offers a unix socket": "unix.bind(steps + '/socket'); unix.listen()",
+    "locked the directory": "fcntl.flock(os.open(steps, 0), fcntl.LOCK_EX)",
+    "has a lease": "fcntl.fcntl(os.open(steps + '/file', os.O_CREAT), fcntl.F_SETLEASE, fcntl.F_RDLCK)",
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("reason", LATE)
+def test_a_new_obstacle_at_a_descriptor_prevents_the_move(faults: Faults, guest: Servant, reason: str) -> None:
+    guest.do("import fcntl; unix = socket.socket(socket.AF_UNIX)")
+    moved = migrate_during(faults, guest, LATE[reason])
+    assert reason in moved.stderr, moved
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", [HOME, "n3"])
+def test_the_answer_of_a_service_that_has_closed_meanwhile_arrives(lab: LabUnderTest, faults: Faults, guest: Servant, source: str) -> None:
+    with servant(lab) as service, ThreadPoolExecutor(1) as background:
+        service.do(f"s = socket.create_server('{guest.ask('steps')}/socket', family=socket.AF_UNIX)")
+        guest.do("c = socket.socket(socket.AF_UNIX); c.connect(steps + '/socket')")
+        service.do("c, _ = s.accept()")
+        if source != HOME:
+            guest.move(source)
+        faults.set("n2", "before_prepare", "hang")
+        move = background.submit(lab.run, HOME, f"migrate {guest.pid} n2")
+        try:
+            faults.wait("n2", "before_prepare")
+            service.do("c.send(b'answer'); c.close()")
+            guest.do("p = select.poll(); p.register(c, 0); p.poll()")
+        finally:
+            faults.clear("n2", "before_prepare")
+        moved = move.result()
+        if source != HOME:  # only a first move is retried
+            assert "a service closed" in moved.stderr, moved
+            guest.move("n2")
+        assert where(lab, guest.pid) == "n2", moved
+        assert guest.ask("c.recv(9), c.recv(9)") == (b"answer", b"")

@@ -270,6 +270,7 @@ class HomeSource(SourceBase):
         files = self.home.resources.externals.files()
         self.external_files = file_offsets.external_keys(files) if self.facts.has_view else {}
         await self.dump(self.pid, str(self.group.path))
+        self.check_services()
         if self.external_files:
             file_offsets.name_external(self.img, dict.fromkeys(self.external_files, GIVEN))
         file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
