@@ -260,7 +260,7 @@ class SocketEnd:
         """Find out whether our stream's peer has shut down its reading, which no poll shows."""
         if self._stream and not (self._remote_eof or self._has_sent_shutdown):
             try:
-                self.end.send(b"", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                self.end.send(b"", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)  # atomic: no bytes
             except BrokenPipeError:
                 self._send_shutdown()
 

@@ -68,7 +68,7 @@ class Looked(Message, op="looked", by="the helper"):
     """The helper has inspected the process tree."""
 
     bytes: int
-    """Bytes of memory that can be hidden from CRIU."""
+    """Bytes of memory that can be hidden from CRIU. A source that was started before an upgrade needs it."""
     mapped: dict[str, bool] = field(default_factory=dict)
     """The names of the files that the tree has mapped, and whether only privately."""
 

@@ -195,7 +195,7 @@ class HomeSource(SourceBase):
         for left in reversed(range(_LOOKS)):
             self.seen = _special(targets := procfs.targets(procfs.tree(a.pid)))
             is_known = left == _LOOKS - 1 and not self.facts.reasons and self._is_as_inspected(targets)
-            facts = self.facts if is_known else gather(a.pid, by_hand=a.by_hand)
+            facts = self.facts if is_known else gather(a.pid, ignore=[os.getpid()], by_hand=a.by_hand)  # in a retry we have duplicates
             if facts.reasons:
                 if facts.passing and left:
                     await asyncio.sleep(random.uniform(0.01, 0.05))
