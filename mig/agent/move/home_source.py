@@ -195,7 +195,7 @@ class HomeSource(SourceBase):
         for left in reversed(range(_LOOKS)):
             self.seen = _special(targets := procfs.targets(procfs.tree(a.pid)))
             is_known = left == _LOOKS - 1 and not self.facts.reasons and self._is_as_inspected(targets)
-            facts = self.facts if is_known else gather(a.pid, by_hand=a.by_hand)
+            facts = self.facts if is_known else gather(a.pid, ignore=[os.getpid()], by_hand=a.by_hand)  # in a retry we have duplicates
             if facts.reasons:
                 if facts.passing and left:
                     await asyncio.sleep(random.uniform(0.01, 0.05))
@@ -270,6 +270,7 @@ class HomeSource(SourceBase):
         files = self.home.resources.externals.files()
         self.external_files = file_offsets.external_keys(files) if self.facts.has_view else {}
         await self.dump(self.pid, str(self.group.path))
+        self.check_services()
         if self.external_files:
             file_offsets.name_external(self.img, dict.fromkeys(self.external_files, GIVEN))
         file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
