@@ -18,7 +18,7 @@ from mig.inspect.reasons import of_descriptor, sentences
 from mig.inspect.snapshot import Member, TreeSnapshot
 from mig.inspect.sockets import UnixDiag
 from mig.kernel import procfs
-from mig.network.sockets import Inet
+from mig.network.sockets import ESTABLISHED, Inet
 
 _UNDECIDED = ("unix-peer", "proc-file", "kernel-file", "socket-state")
 """The first three depend on other processes, and fail the dump or restore. CRIU sets a peek offset itself, so the freeze checks that."""
@@ -39,6 +39,14 @@ def reasons(root: int, targets: procfs.Targets, inet: Mapping[int, Inet], plain:
         if state := extra_state(s.sock, socket.IPPROTO_TCP if s.protocol == "tcp" else socket.IPPROTO_UDP):
             found.append(Obstacle("socket-state", members[s.pid], f"a {s.protocol.upper()} socket", state, s.fd))
     return sentences(found)
+
+
+def has_lost_peer(root: int, targets: procfs.Targets, sockets: set[str]) -> bool:
+    """Return whether the tree has one of these unix ``sockets``, given as link targets, whose peer has closed."""
+    if not (held := sockets.intersection(to for its in targets.values() for to in its.values())):
+        return False
+    with contextlib.closing(UnixDiag(root)) as diag:
+        return any(diag.ask(int(to[len("socket:[") : -1])) == (ESTABLISHED, 0) for to in held)
 
 
 def _member(pid: int, fds: Iterable[int], diag: UnixDiag, *, guest: bool) -> Member:

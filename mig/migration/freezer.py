@@ -32,7 +32,7 @@ class Freezer:
     def __init__(self, dest: Destination, group: Cgroup, facts: ProcessFacts, pid: int, node: NodeInfo) -> None:
         self.dest, self.group, self.facts, self.pid, self.node = dest, group, facts, pid, node
         self.sandbox = SandboxedSource()
-        self._renumbered, self._warning = False, ""
+        self._renumbered, self._warnings = False, list[str]()
         self._other_vdso, self._unix_state = False, ""
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
@@ -110,7 +110,7 @@ class Freezer:
         if self.may_wait():
             hint = "try again while it runs and does other work"
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=[why], hint=hint)
-        self._warning = f"it had to move to {self.dest.node.name} although {why}; {losses.RUN_AGAIN}"
+        self._warnings.append(f"it had to move to {self.dest.node.name} although {why}; {losses.RUN_AGAIN}")
 
     def may_wait(self) -> bool:
         """Return whether the process may as well stay where it is."""
@@ -155,7 +155,7 @@ class Freezer:
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self._unix_state = self._warning = ""
+            self._unix_state, self._warnings = "", []
             self.inet = inet.among(self.targets, self.inet, self._check_unix)
             what = self._unix_state or transient_states.not_now(self.inet.values())
         if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
@@ -171,7 +171,7 @@ class Freezer:
             if self.may_wait():
                 self._unix_state = what
             else:
-                self._warning = f"it had to move to {self.dest.node.name}, and gets end of file instead of {what}; {losses.RUN_AGAIN}"
+                self._warnings = [f"it had to move to {self.dest.node.name}, and gets end of file instead of {what}; {losses.RUN_AGAIN}"]
 
     def _wait_for_exiting(self) -> None:
         """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them

@@ -305,11 +305,8 @@ class SourceBase(Freezer):
 
     def check_services(self) -> None:
         """After the dump, raise :class:`Changed` if an external socket has lost its peer. CRIU's restore would wait for that for ever."""
-        if keys := {e.key for e in self.facts.externals if e.kind == "socket"}:
-            with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
-                held = keys.intersection(to for its in self.targets.values() for to in its.values())
-                if any(diag.ask(int(key[len("socket:[") : -1])) == (inet.ESTABLISHED, 0) for key in held):
-                    raise Changed("a service closed its connection while the move was prepared", hint="try again")
+        if late_obstacles.has_lost_peer(self.pid, self.targets, {e.key for e in self.facts.externals if e.kind == "socket"}):
+            raise Changed("a service closed its connection while the move was prepared", hint="try again")
 
     def _choose_plain(self, chosen: asyncio.Future[list[tuple[int, int]]]) -> None:
         places = []
@@ -476,8 +473,8 @@ class SourceBase(Freezer):
             summary = "dump: %s ms, %d bytes of memory in the images, %d connections beside them"
             log.info(summary, self._dumped.ms, self._dumped.pages_bytes, len(self._plain))
         if outcome is Outcome.ARRIVED:
-            if self._warning:
-                await self.warn(self._warning)
+            for warning in self._warnings:
+                await self.warn(warning)
             self.journal.conclude(ARRIVED)
             await self.dest.known(self.mid)
         else:
