@@ -40,7 +40,7 @@ class ResultApplier:
     on demand.
     """
 
-    def __init__(self, root: str, changes: Changes, notes: str, apart: str, touches: Touches) -> None:
+    def __init__(self, root: str, changes: Changes, notes: str, apart: str) -> None:
         self.conflicts: list[str] = []
         """The conflicting paths, as the job knows them."""
         self._changes, self._apart = changes, os.fsencode(apart)
@@ -58,18 +58,22 @@ class ResultApplier:
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
         """For each directory, its nearest ancestor that is not removed, in which files are parked during renames."""
+        self._place_of: dict[int, int] = {}
+
+    def open_files(self, touches: Touches) -> None:
+        """Find home's files, unless an earlier attempt has.  Call first."""
+        numbers = {path: _PLACE + n for n, path in enumerate(sorted(set(self._places.values())), 1)}
         if not self._journal.is_again:
             for number, path in self._paths.items():
                 self._journal.add_path(number, self._root + path)
-                mode, _, mtime = changes.things[number].was
+                mode, _, mtime = self._changes.things[number].was
                 if stat.S_ISDIR(mode) and number in self._fds and os.fstat(self._fds[number]).st_mtime_ns != mtime:
                     self._journal.add_shared(number)
                 elif stat.S_ISREG(mode) and number in self._fds and touches.may_hide_write(os.fstat(self._fds[number])):
                     self._journal.add_touched(number)
-            for n, path in enumerate(sorted(set(self._places.values())), 1):
-                self._journal.add_path(_PLACE + n, self._root + path)
-            self._journal.sync()
-        numbers = {path: _PLACE + n for n, path in enumerate(sorted(set(self._places.values())), 1)}
+            for path, number in numbers.items():
+                self._journal.add_path(number, self._root + path)
+            self._journal.commit()
         self._place_of = {directory: self._fds.get(numbers[path], -1) for directory, path in self._places.items()}
 
     @property
@@ -114,10 +118,10 @@ class ResultApplier:
         self._begun = True
         wanted = {link.thing for link in self._changes.new}
         for link in self._changes.gone:
-            with _unless_denied(partial(self._conflict, link.thing)):
+            with self._unless_denied(partial(self._conflict, link.thing)):
                 self._take_away(link, wanted)
         for link in self._changes.new:
-            with _unless_denied(partial(self._set_apart, link.thing, self._changes.things[link.thing])):
+            with self._unless_denied(partial(self._set_apart, link.thing, self._changes.things[link.thing])):
                 self._put(link)
         for link in self._changes.gone:
             if link.thing in self._aside:
@@ -136,6 +140,17 @@ class ResultApplier:
                     self._renamed_only.add(number)
             elif self._is_unchanged(number, thing) and number not in self._journal.changing and not self._is_as_it_was(number, thing):
                 self._renamed_only.add(number)
+
+    @contextmanager
+    def _unless_denied(self, instead: Callable[[], object]) -> Iterator[None]:
+        """Bracket a change of home's files, and call ``instead`` if home denies it."""
+        self._journal.renew()
+        try:
+            yield
+        except OSError as e:
+            if e.errno not in _DENIED:
+                raise
+            instead()
 
     def _is(self, number: int, st: os.stat_result | None) -> bool:
         return st is not None and number in self._fds and os.path.samestat(st, os.fstat(self._fds[number]))
@@ -220,7 +235,7 @@ class ResultApplier:
 
     def _attributes_clash(self, number: int, thing: FileInfo) -> bool:
         if number not in self._journal.changing:
-            with _unless_denied(lambda: None):  # finish() reports that
+            with self._unless_denied(lambda: None):  # finish() reports that
                 return self._merge(number, thing) is None
         return False
 
@@ -264,12 +279,13 @@ class ResultApplier:
         if number not in self._apart_of and number not in self._writing:
             self._writing.add(number)
             fd, thing = self._file(number), self._changes.things[number]
-            with _unless_denied(partial(self._set_apart, number, thing)):
+            with self._unless_denied(partial(self._set_apart, number, thing)):
                 # an owner can write despite the mode, which matters only if somebody has protected the file since the checkpoint
                 if not (rights.owns(fd) and os.fstat(fd).st_mode == thing.was[0]):
                     syscalls.access(f"/proc/self/fd/{fd}", os.W_OK)
                 with _Opened(fd, os.O_WRONLY):
                     self._journal.begin_change(number)
+        self._journal.renew()
         return _Opened(self._file(number), os.O_WRONLY)
 
     def _file(self, number: int) -> int:
@@ -308,13 +324,13 @@ class ResultApplier:
         for number, thing in sorted(changed, key=lambda item: stat.S_ISDIR(item[1].mode)):
             if (is_shared := number in self._journal.shared) and not thing.origin:
                 continue
-            with _unless_denied(partial(self._conflict, number)):
+            with self._unless_denied(partial(self._conflict, number)):
                 if (merged := self._merge(number, thing)) is None:
                     self._conflict(number)
                 else:
                     attributes.write(self._file(number), *merged)
             if not (is_shared or number in self._renamed_only) and os.fstat(fd := self._file(number)).st_mtime_ns != thing.mtime:
-                with _unless_denied(lambda: None):  # the user may write to it, but does not own it
+                with self._unless_denied(lambda: None):  # the user may write to it, but does not own it
                     os.utime(f"/proc/self/fd/{fd}", ns=(thing.atime, thing.mtime))
 
     def _merge(self, number: int, thing: FileInfo) -> tuple[Attributes, Attributes] | None:
@@ -347,16 +363,6 @@ class ResultApplier:
         self._journal.close(over=over or not self._begun)
         for fd in self._apart_of.values():
             os.close(fd)
-
-
-@contextmanager
-def _unless_denied(instead: Callable[[], object]) -> Iterator[None]:
-    try:
-        yield
-    except OSError as e:
-        if e.errno not in _DENIED:
-            raise
-        instead()
 
 
 def _surviving(path: bytes, gone: set[bytes]) -> bytes:

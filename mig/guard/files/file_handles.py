@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import stat
+import time
 from collections.abc import Iterator
 
 import msgpack
@@ -13,7 +15,9 @@ from mig.homefs.undo import files
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, write_all
 
-_THERE, _CHANGING, _BY_PATH, _LEFT, _SHARED, _TOUCHED = 0, 1, 2, 3, 4, 5
+_THERE, _CHANGING, _BY_PATH, _LEFT, _SHARED, _TOUCHED, _ACTIVE, _DROPPED = range(8)
+_ACTIVE_S = 1.0
+"""An attempt changes home's files only within this time after it has written to the journal."""
 
 
 class HandleJournal:
@@ -27,16 +31,19 @@ class HandleJournal:
         self.shared: set[int] = set()
         """The directories that others have made or changed too."""
         self.touched: set[int] = set()
-        """The files whose ctime others had changed before the first attempt."""
+        """The files whose ctime others have changed, before the first attempt or between two."""
         self._noted: set[int] = set()
+        self._renew_at = 0.0
         with syscalls.as_root():
-            self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        notes = pread_all(self._notes, os.fstat(self._notes).st_size, 0)
-        self.is_again = bool(notes)
-        """Whether an earlier attempt has left a journal, so that files may already be renamed."""
-        self._find(notes)
+            self.is_again = os.path.exists(file) and os.path.getsize(file) > 0
+            """Whether an earlier attempt has left a journal, so that files may already be renamed."""
+            self._path, flags = (file, 0) if self.is_again else (f"{file}.tmp", os.O_CREAT | os.O_TRUNC)
+            self._notes = os.open(self._path, flags | os.O_RDWR | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        st = os.fstat(self._notes)
+        self._note_edits(self._find(pread_all(self._notes, st.st_size, 0)), st.st_mtime + _ACTIVE_S)
 
-    def _find(self, notes: bytes) -> None:
+    def _find(self, notes: bytes) -> dict[int, bytes]:
+        """Open the files in ``notes``, and return the states in which the last attempt has left them, unless it was killed."""
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
         records.feed(notes)
         end, left = 0, dict[int, bytes]()
@@ -45,31 +52,51 @@ class HandleJournal:
             if kind == _CHANGING:
                 self.changing.add(number)
                 left.pop(number, None)
-                continue
-            if kind == _LEFT:
+            elif kind == _LEFT:
                 left[number] = handle
-                continue
-            if kind in (_SHARED, _TOUCHED):
+            elif kind == _ACTIVE:
+                left.clear()
+            elif kind == _DROPPED:
+                self._drop(number)
+            elif kind in (_SHARED, _TOUCHED):
                 (self.shared if kind == _SHARED else self.touched).add(number)
-                continue
-            if kind == _BY_PATH:
-                self._find_by_path(number, top, handle)
-                continue
-            with contextlib.suppress(OSError), syscalls.as_root():  # it is gone
-                directory = syscalls.open_directly(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                try:
-                    fd = handles.opened(handle, directory)
-                finally:
-                    os.close(directory)
-                if os.fstat(fd).st_nlink:
-                    self.fds[number] = fd
+            else:
+                (self._find_by_path if kind == _BY_PATH else self._find_by_handle)(number, top, handle)
+        if end < len(notes):
+            os.ftruncate(self._notes, end)  # a torn record would hide all that follow it
+        return left
+
+    def _note_edits(self, left: dict[int, bytes], ended: float) -> None:
+        """Record the files that others have changed since the last attempt.  One that it has made or written is theirs from now on."""
+        for number, st in self._regular_files():
+            if not _state(st).startswith(left[number]) if number in left else st.st_ctime > ended:  # an older version omits the ctime
+                if number < 0 or number in self.changing:
+                    self._note(_DROPPED, number, b"", b"")
+                    self._drop(number)
                 else:
-                    os.close(fd)
-        os.ftruncate(self._notes, end)  # a torn record would hide all that follow it
-        for number, state in left.items():
-            if number in self.fds and _state(self.fds[number]) != state:  # somebody has written to it since the last attempt
-                os.close(self.fds.pop(number))
-                self.changing.discard(number)
+                    self.add_touched(number)
+
+    def _regular_files(self) -> Iterator[tuple[int, os.stat_result]]:
+        for number, fd in list(self.fds.items()):
+            with contextlib.suppress(OSError):  # it is deleted, on NFS or FUSE
+                if stat.S_ISREG((st := os.fstat(fd)).st_mode):
+                    yield number, st
+
+    def _drop(self, number: int) -> None:
+        self.changing.discard(number)
+        if number in self.fds:
+            os.close(self.fds.pop(number))
+
+    def _find_by_handle(self, number: int, top: bytes, handle: bytes) -> None:
+        try:
+            with syscalls.as_root(), contextlib.ExitStack() as held:
+                held.callback(os.close, directory := syscalls.open_directly(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+                held.callback(os.close, fd := handles.opened(handle, directory))
+                if os.fstat(fd).st_nlink:
+                    self.fds[number] = os.dup(fd)
+        except OSError as e:
+            if e.errno in (errno.EMFILE, errno.ENFILE):  # else it is gone
+                raise
 
     def _find_by_path(self, number: int, path: bytes, inode: bytes) -> None:
         if (fd := _opened(path)) >= 0:
@@ -113,28 +140,38 @@ class HandleJournal:
     def _note(self, *record: int | bytes) -> None:
         write_all(self._notes, msgpack.packb(record))
 
-    def sync(self) -> None:
-        """Sync the journal to disk."""
+    def renew(self) -> None:
+        """Record that this attempt is about to change a file, so that after a crash later changes are known to be others'."""
+        if time.monotonic() >= self._renew_at:
+            self._note(_ACTIVE, 0, b"", b"")
+            os.fsync(self._notes)
+            self._note(_ACTIVE, 0, b"", b"")  # the sync may have taken long
+            self._renew_at = time.monotonic() + _ACTIVE_S / 2
+
+    def commit(self) -> None:
+        """Make a new journal count, once it has all files: a later attempt takes one that it lacks for deleted by others."""
         os.fsync(self._notes)
         with syscalls.as_root():
+            os.rename(self._path, self._file)
+            self._path = self._file
             files.sync(os.path.dirname(self._file))
 
     def close(self, *, over: bool) -> None:
         """Close all descriptors.  ``over``: the work is finished, so the journal is removed."""
         try:
-            for number in () if over else self.changing & self.fds.keys():
-                self._note(_LEFT, number, b"", _state(self.fds[number]))
+            if self._renew_at and not over:
+                for number, st in self._regular_files():
+                    self._note(_LEFT, number, b"", _state(st))
         finally:
             for fd in (self._notes, *self.fds.values()):
                 os.close(fd)
         if over:
             with syscalls.as_root():
-                os.unlink(self._file)
+                os.unlink(self._path)
 
 
-def _state(fd: int) -> bytes:
-    st = os.fstat(fd)
-    return b"%d %d" % (st.st_size, st.st_mtime_ns)
+def _state(st: os.stat_result) -> bytes:
+    return b"%d %d %d" % (st.st_size, st.st_mtime_ns, st.st_ctime_ns)
 
 
 def _opened(path: bytes) -> int:

@@ -100,8 +100,9 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
     with syscalls.as_root():
         touches = Touches.read(kept)
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
-    putting = ResultApplier(root, changed, f"{kept}/came-back", apart, touches)
+    putting = ResultApplier(root, changed, f"{kept}/came-back", apart)
     try:
+        putting.open_files(touches)
         digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.changed_files()]
         packed = wire.dumps({"own": digests})
         wire.send(conn, **replicas.Own(size=len(packed), takes_before=True).to_map())

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
+import resource
 import subprocess
 import time
 from pathlib import Path
@@ -110,7 +112,8 @@ def test_a_change_that_keeps_size_and_mtime_is_not_lost(
 
 def _edit_keeping_mtime(file: Path) -> None:
     st, began = file.stat(), time.time_ns()
-    file.write_bytes(b"other")
+    with file.open("r+b") as f:
+        f.write(b"other")
     until(lambda: os.utime(file, ns=(st.st_atime_ns, st.st_mtime_ns)) or file.stat().st_ctime_ns > began)  # its clock is coarse
 
 
@@ -143,6 +146,53 @@ def test_such_a_change_survives_the_jobs_deletion(job: Job, is_replicated: bool,
     jobs = None if by_job == "delete" else b"job"
     found = [f.read_bytes() if f.exists() else None for f in (it, job.here / "apart/work/it")]
     assert found == ([b"other", jobs] if is_edited else [jobs, None])
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_edits_between_two_transfers_are_kept(job: Job, is_killed: bool) -> None:
+    """The first fills the disk.  It leaves one file half written, and has not yet written or only created the others."""
+    libc.mount("tmpfs", str(job.here), "tmpfs", 0, "size=128k,uid=1000,gid=1000")
+    try:
+        for name in "ab":
+            job.write(job.here / name, b"first")
+            os.truncate(job.here / name, 200_000)
+            (job.here / name).chmod(0o200)
+            os.utime(job.here / name, (1, 1))
+        job.take_over()
+        for name in "ab":
+            os.removexattr(job.there / name, BLANK)
+            job.write(job.there / name, b"x" * 200_000)
+        job.write(job.there / "new", b"")
+        with pytest.raises(OSError, match="No space left"):
+            job.come_home(whole=False)
+        if is_killed:  # a minute ago, before it could record how it left the files
+            records = list(msgpack.Unpacker(io.BytesIO((journal := job.kept / "came-back").read_bytes())))
+            journal.write_bytes(b"".join(msgpack.packb(record) for record in records if record[0] != 3))
+            os.utime(journal, (0, time.time() - 60))
+        subprocess.run(["mount", "-o", "remount,size=2m", job.here], check=True)
+        for file in (edited := sorted(job.here.iterdir())):
+            _edit_keeping_mtime(file)
+        assert job.come_home() == ["/work/a", "/work/b", "/work/new"]
+        assert {file.read_bytes()[:5] for file in edited} == {b"other"}
+        assert {(job.here / "apart/work" / name).read_bytes() for name in "ab"} == {b"x" * 200_000}
+    finally:
+        libc.umount2(str(job.here), libc.MNT_DETACH)
+
+
+def test_a_transfer_that_fails_while_it_opens_the_files_is_repeated_whole(job: Job) -> None:
+    for n in range(200):
+        job.write(job.here / str(n), b"")
+    job.take_over()
+    for file in job.there.iterdir():
+        file.unlink()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + 100, limits[1]))
+    try:
+        with pytest.raises(OSError, match="Too many open files"):
+            job.come_home(whole=False)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert job.come_home() == [] and os.listdir(job.here) == []
 
 
 def test_a_symbolic_link_that_others_have_changed_too_is_left_alone(job: Job) -> None:
