@@ -16,6 +16,8 @@ MORE, LACKING, LISTED = "more", "lacking", "listed"
 """Names beside the tree: the directory of later fetches from home; the NUL-terminated paths that the job waits for; the :class:`Listed`
 records.
 """
+FILLED = "filled-{inode}-{born}"
+"""The name, in :data:`MORE`, of a file with the checksum of the contents that a blank has got."""
 
 
 class Listed(NamedTuple):

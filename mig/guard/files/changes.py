@@ -9,11 +9,12 @@ import os
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 
 import msgpack
 
-from mig.checkpoints.files.marks import BLANK, shown_as
+from mig.checkpoints.files.marks import BLANK, FILLED, MORE, shown_as
 from mig.errors import MigError
 from mig.guard.files import attributes
 from mig.guard.files.attributes import Attributes
@@ -76,7 +77,7 @@ class Changes:
     does not send them, and would not accept them in :meth:`pack`.
     """
     checksums: dict[int, bytes] = field(default_factory=dict)
-    """Likewise the digest of each changed or deleted file's block digests at the checkpoint, if the guard has had its contents then."""
+    """Likewise the digest of each changed or deleted file's block digests at the checkpoint, if the guard has had its contents."""
 
     def pack(self) -> bytes:
         """Serialize the changes for the transfer."""
@@ -195,8 +196,11 @@ def changes(tree: str, table: Table, laid: Layout) -> Changes:
             out.things[number] = _gone(entry, path)
         if number in out.before or number not in now.things:
             e = now.was[number][0]
+            filled = Path(tree).with_name(MORE) / FILLED.format(inode=number, born=laid.births.get(number))
             if (content := table.contents.get(e.key)) is not None and content.digests and content[:2] == (e.size, e.mtime):
                 out.checksums[number] = digest(content.digests)
+            elif filled.exists() and any(checksum := filled.read_bytes()):  # it is not synced
+                out.checksums[number] = checksum
     return out
 
 

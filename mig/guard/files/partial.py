@@ -18,8 +18,9 @@ from collections.abc import Callable
 
 import msgpack
 
-from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
+from mig.checkpoints.files.marks import BLANK, FILLED, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files import local_copies
+from mig.guard.files.contents import digest
 from mig.guard.files.origins import Origins, home_keys
 from mig.guard.files.scan import stat_file
 from mig.homefs import protocol as p
@@ -206,7 +207,7 @@ class BlankFiller:
         """Return a function that fills the blank, or None if there is no source."""
         path, (size, mode, mtime) = self._path(node), MADE.unpack(made)
         if node.regular and (fd := local_copies.opened(path, size=size, mode=mode, mtime=mtime)) >= 0:
-            return functools.partial(_copy, fd, size)
+            return functools.partial(self._copy, fd, size)
         for laid in sorted(glob.glob(self._beside(MORE) + b"/*/laid"), reverse=True):
             tree = os.path.dirname(laid) + b"/tree"
             try:
@@ -214,9 +215,18 @@ class BlankFiller:
             except OSError:
                 continue
             if _mark_of(fd) is None and (not node.regular or os.fstat(fd).st_size == size):
-                return functools.partial(_copy, fd, size) if node.regular else functools.partial(self._list, fd, tree, node)
+                return functools.partial(self._copy, fd, size) if node.regular else functools.partial(self._list, fd, tree, node)
             os.close(fd)
         return None
+
+    def _copy(self, source: int, size: int, path: str) -> None:
+        """Fill the file at ``path`` from ``source``, and record its checksum, by which home later tells whether others have changed it."""
+        with open(source, "rb"), open(path, "r+b") as to:
+            local_copies.copy(source, fd := to.fileno(), size)
+            name = FILLED.format(inode=os.fstat(fd).st_ino, born=libc.birth_time_of(fd))
+            os.makedirs(self._beside(MORE), exist_ok=True)
+            with open(self._beside(f"{MORE}/{name}"), "wb") as f:
+                f.write(digest(local_copies.digests(fd, size)))
 
     def _list(self, source: int, tree: bytes, node: Node, path: str) -> None:
         """Create blanks in the directory ``node`` for the entries of ``source`` in the fetched ``tree``, and record them."""
@@ -298,15 +308,6 @@ def _now(reply: bytes | int | Deferred) -> bytes:
         reply = reply.reply if isinstance(reply.reply, bytes) else reply.reply()
     assert isinstance(reply, bytes)
     return reply
-
-
-def _copy(source: int, size: int, path: str) -> None:
-    to = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
-        local_copies.copy(source, to, size)
-    finally:
-        os.close(to)
-        os.close(source)
 
 
 def _make_blank(source: str, st: os.stat_result, to: str) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,11 +17,12 @@ from mig import wire
 from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.files.marks import LISTED
 from mig.guard.files.store import Replica
+from mig.homefs.undo.rollback import progress
 from mig.kernel.ready import readable
 from tests.support.kernel.guard_job import acl
 from tests.support.kernel.guard_trial import brought_home, copied, fetched
 from tests.support.kernel.homefs_host import Home, Host, home, host
-from tests.support.waiting import some
+from tests.support.waiting import some, until
 
 __all__ = ["home", "host"]
 
@@ -84,3 +86,18 @@ def test_attributes_of_a_file_that_was_fetched_later_are_merged(home: Home, host
         assert come_home() == [str(b)] * is_older
         assert (b.with_name("a").read_text(), b.read_text()) == ("new", "b" if is_older else "new")
         assert {name: os.getxattr(b, name) for name in os.listxattr(b)} == {"user.a": b"others"}
+
+
+def test_a_file_that_was_fetched_later_is_compared_by_content(home: Home, host: Host) -> None:
+    """Both get a new ctime at home: one by chmod, the other by an edit that keeps size and mtime."""
+    home.run(FILES)
+    with run_on_guard(home, host, 'say([open(name, "a").write("+") for name in "ab"])', "[1, 1]") as (store, come_home):
+        progress.Progress(log := f"{store.directory.parent}/undo", 0).close()
+        progress.end(log)
+        a, b, ended = Path(home.here, "tree/far/away/a"), Path(home.here, "tree/far/away/b"), time.time_ns()
+        until(lambda: a.chmod(0o600) or a.stat().st_ctime_ns > ended)
+        mtime = b.stat().st_mtime_ns
+        b.write_text("B")
+        os.utime(b, ns=(0, mtime))
+        assert come_home() == [str(b)]
+        assert (a.read_text(), a.stat().st_mode & 0o777, b.read_text()) == ("a+", 0o600, "B")
