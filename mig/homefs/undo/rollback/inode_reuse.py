@@ -13,6 +13,7 @@ class InodeReuse:
     """The order in which the log of ``steps`` has met the files of each inode number."""
 
     def __init__(self, steps: Sequence[Step]) -> None:
+        self._steps = steps
         self._first: dict[tuple[Key, bytes], int] = {}
         """The first step that has recorded each file."""
         self._creations: dict[Key, list[int]] = {}
@@ -27,7 +28,14 @@ class InodeReuse:
         if step.made is not None:
             self._creations[step.made].pop()
 
-    def is_predecessor(self, key: Key, handle: bytes) -> bool:
-        """Return whether the file with ``handle`` existed before the last creation of ``key``, which thus cannot have taken place."""
-        creations, first = self._creations.get(key), self._first.get((key, handle))
-        return bool(creations and first is not None and first < creations[-1])
+    def is_predecessor(self, key: Key, handle: bytes, *, is_directory: bool) -> bool:
+        """Return whether the file with ``handle`` existed before the last creation of ``key``, which thus cannot have taken place.
+
+        Without handles only the type tells.  It is safe to take an older file of the same type for the new one: the rollback removes
+        it and restores the log's copy, and refuses if a directory has entries that the new one cannot have.
+        """
+        if not (creations := self._creations.get(key)):
+            return False
+        if (first := self._first.get((key, handle))) is None:
+            return is_directory != (self._steps[creations[-1]].moved is not None)
+        return first < creations[-1]

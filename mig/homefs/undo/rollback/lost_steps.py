@@ -85,7 +85,7 @@ class LostSteps:
         if (st := look(path)) is None:
             return key == NOTHING or (self._booted and volatile_dirs.is_volatile(path))
         is_same = (st.st_dev, st.st_ino) in (key, (self._restored or {}).get(key, key))
-        return is_same and not self._reuse.is_predecessor(key, _handle(path))
+        return is_same and not self._reuse.is_predecessor(key, _handle(path), is_directory=r.is_directory(st.st_mode))
 
 
 def _may_restore(step: Step, name: Name) -> bool:

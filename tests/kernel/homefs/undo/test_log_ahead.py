@@ -57,15 +57,15 @@ class Scene:
         self.run(f"subprocess.run(['rm', '-r', {name!r}], check=True)")
         until(lambda: os.statvfs(self.top).f_ffree == free, "the file server has closed it")
 
-    def power_fails(self, *, loses_result: bool = False) -> None:
+    def power_fails(self, *, loses_result: bool = False, has_handles: bool = True) -> None:
         """``loses_result``: the log lacks the record that follows its last change."""
         self.home.proc.kill()
         self.home.proc.wait()
-        if loses_result:
-            log = Path(self.log, "1", "log")
-            *_, (_, end), (result, _) = r.whole(log.read_bytes())
-            assert isinstance(result, r.New | r.Failed)
-            os.truncate(log, end)
+        for log in Path(self.log).glob("*/log") if loses_result or not has_handles else ():
+            records = [record for record, _ in r.whole(log.read_bytes())]
+            assert not loses_result or isinstance(records.pop(), r.New | r.Failed)
+            records = [x._replace(handle=x.handle * has_handles) if isinstance(x, r.Found | r.New) else x for x in records]
+            log.write_bytes(log.read_bytes()[: r.BEGINNING.size] + b"".join(map(r.pack, records)))
             for tail in log.parent.glob("tail-*"):
                 tail.unlink()
             with log.with_name("seen").open("r+b") as seen:
@@ -96,6 +96,19 @@ def test_a_name_that_was_made_again_with_the_same_inode_number(s: Scene, name: s
     assert (s.top / name).stat().st_ino == inode
     s.power_fails(loses_result=loses_result)
     s.is_rolled_back()
+
+
+@pytest.mark.parametrize(("name", "make"), [("dir", "mknod"), ("file", "mknod"), ("dir", "mkdir")])
+def test_without_handles_it_is_rolled_back_or_left_alone(s: Scene, name: str, make: str) -> None:
+    s.flush_for_the_last_time()
+    s.remove(name)
+    s.run(f"os.{make}({name!r})")
+    s.power_fails(has_handles=False)
+    if make == "mkdir":  # its entry may be another process's
+        assert "dir/result" in "".join(repair(s.log, 1, time.time_ns()) or undo(s.log, 1).conflicts)
+        assert picture(str(s.top)) == s.before[0]
+    else:
+        s.is_rolled_back()
 
 
 def test_the_guests_own_file_is_not_taken_for_its_last_mkdir(s: Scene) -> None:
