@@ -16,11 +16,18 @@ from mig.homefs.node import Node
 from mig.kernel import handles, libc, openers
 
 
-def lasting(node: Node, fd: int) -> bytes:
-    """Return the file handle of ``fd``, which has its inode's generation.  Without a stable one, a symbolic link's target must do."""
-    with contextlib.suppress(OSError):
-        if node.is_on_nfs or openers.filesystem(fd) in openers.OWN:
+def handle(fd: int, *, is_on_nfs: bool = False) -> bytes:
+    """Return a handle that lasts as long as the file and that no later file with its inode number has, or b"" if there is none."""
+    with contextlib.suppress(OSError):  # the file system or the kernel has none, or a seccomp filter forbids the call
+        if is_on_nfs or openers.filesystem(fd) in openers.OWN:
             return handles.of(fd)
+    return b""
+
+
+def lasting(node: Node, fd: int) -> bytes:
+    """Return the :func:`handle` of ``fd``.  Without one, a symbolic link's target must do."""
+    if found := handle(fd, is_on_nfs=node.is_on_nfs):
+        return found
     with contextlib.suppress(OSError):
         if stat.S_ISLNK(node.passable[0]):
             return os.readlink(b"", dir_fd=fd)

@@ -13,20 +13,11 @@ from mig.homefs import nfs
 from mig.homefs.undo import aliases
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
-from mig.kernel import handles, openers, syscalls
+from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 _PUNCH = 0x3
 """The fallocate(2) mode FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE."""
-_WITH_GENERATIONS = frozenset({"ext4", "XFS", "btrfs", "F2FS", "ZFS"})
-
-
-def handle(fd: int) -> bytes:
-    """Return a handle that survives a reboot and that no later file with this inode number has, or b"" if the file system has none."""
-    if openers.OWN.get(openers.filesystem(fd)) in _WITH_GENERATIONS:
-        with contextlib.suppress(OSError):  # the kernel lacks CONFIG_FHANDLE, or a seccomp filter forbids the call
-            return handles.of(fd)
-    return b""
 
 
 def xattrs(fd: int) -> dict[bytes, bytes]:

@@ -109,7 +109,7 @@ class New(NamedTuple):
     slot: int
     key: Key
     handle: bytes = b""
-    """The file handle, whose generation number tells files with the same key apart; empty if unknown (:func:`.files.handle`)."""
+    """The file handle, whose generation number tells files with the same key apart; empty if unknown (:func:`..identity.handle`)."""
 
 
 class Link(NamedTuple):

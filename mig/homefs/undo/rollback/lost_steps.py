@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from mig.homefs.undo import files
+from mig.homefs import identity
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights, volatile_dirs
@@ -114,6 +114,6 @@ def _handle(path: bytes) -> bytes:
     except (FileNotFoundError, NotADirectoryError):
         return b""
     try:
-        return files.handle(fd)
+        return identity.handle(fd)
     finally:
         os.close(fd)

@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from mig.homefs import bind_mounts, nfs
+from mig.homefs import bind_mounts, identity, nfs
 from mig.homefs.undo import aliases, files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import BLOCK
@@ -263,7 +263,7 @@ class UndoLog:
         return self._remote[key[0]]
 
     def _handle(self, key: Key, fd: int) -> bytes:
-        return b"" if self._remote[key[0]] else files.handle(fd)
+        return b"" if self._remote[key[0]] else identity.handle(fd)
 
     def _held(self, path: bytes, fd: int, *, writes: bool) -> int:
         """Compute :attr:`r.Found.held` for a file.  The calling thread must have the guest's credentials."""
