@@ -19,6 +19,7 @@ import contextlib
 import os
 import shutil
 import socket
+import stat
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -162,13 +163,17 @@ class Replica:
 
         The job's file server finds them by itself.  Raises like :meth:`receive`.
         """
-        first = {device: path for path, device in reversed(self.given()[0].mount_points().items())}
+        given, lacking = self.given()[0], self.lacking()
+        first = {device: path for path, device in reversed(given.mount_points().items())}
         beside = {os.fsdecode(os.path.dirname(path)) for path in first.values()}  # they show each device's present number
-        wire.send(conn, **replicas.Wanted(paths=sorted({*self.lacking(), *beside})).to_map())
+        wire.send(conn, **replicas.Wanted(paths=sorted({*lacking, *beside})).to_map())
         place = self.directory / MORE / str(time.time_ns())
         more = Replica(place)
         more.commit(more.receive(conn))
-        more.lay_out(place / "tree")
+        if _fills_blank(more.table, given, lacking):
+            more.lay_out(place / "tree")
+        else:  # the job asks again every few seconds
+            more.forget()
         (self.directory / LACKING).unlink(missing_ok=True)
 
     def laid(self) -> Layout:
@@ -203,6 +208,17 @@ class Replica:
         """Remove the whole replica."""
         shutil.rmtree(self.directory, ignore_errors=True)
         self.table = Table()
+
+
+def _fills_blank(fetched: Table, given: Table, lacking: list[str]) -> bool:
+    """Return whether ``fetched`` has any of the ``lacking`` paths, which others may have resized or deleted at home."""
+    now, blanks = (dict(zip(table.paths(), table.entries, strict=True)) for table in (fetched, given))
+    for wanted in map(os.fsencode, lacking):
+        if (path := wanted if wanted in blanks else os.path.dirname(wanted)) not in blanks:  # an older version has not recorded it
+            return True
+        if (e := now.get(path)) and e.known and (stat.S_ISDIR(e.mode) or e.size == blanks[path].size):
+            return True
+    return False
 
 
 class _TreeReceiver:

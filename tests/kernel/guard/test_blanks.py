@@ -15,16 +15,16 @@ import pytest
 
 from mig import wire
 from mig.checkpoints.disk import About, CheckpointDir
-from mig.checkpoints.files.marks import LISTED
+from mig.checkpoints.files.marks import LACKING, LISTED, MORE
 from mig.guard.files.store import Replica
 from mig.homefs.undo.rollback import progress
 from mig.kernel.ready import readable
-from tests.support.kernel.guard_job import acl
+from tests.support.kernel.guard_job import Job, acl, job
 from tests.support.kernel.guard_trial import brought_home, copied, fetched
 from tests.support.kernel.homefs_host import Home, Host, home, host
 from tests.support.waiting import some, until
 
-__all__ = ["home", "host"]
+__all__ = ["home", "host", "job"]
 
 FILES = """
     os.makedirs("tree/far/away/full"); os.chmod("tree", 0o700); os.chdir("tree/far/away")
@@ -101,3 +101,13 @@ def test_a_file_that_was_fetched_later_is_compared_by_content(home: Home, host: 
         os.utime(b, ns=(0, mtime))
         assert come_home() == [str(b)]
         assert (a.read_text(), a.stat().st_mode & 0o777, b.read_text()) == ("a+", 0o600, "B")
+
+
+def test_fetches_of_a_file_that_has_changed_at_home_do_not_fill_the_disk(job: Job) -> None:
+    job.write(it := job.here / "it", b"old")
+    job.take_over()
+    for data, count in ((b"longer", 0), (b"old", 1)):
+        it.write_bytes(data)
+        job.tree.with_name(LACKING).write_bytes(b"/work/it\0")
+        fetched(Replica(job.tree.parent), str(job.kept), str(job.root))
+        assert len(os.listdir(job.tree.with_name(MORE))) == count

@@ -93,11 +93,11 @@ def copied(store: Replica, kept: str, mark: int, top: str) -> Sent:
     return sent
 
 
-def fetched(store: Replica, kept: str) -> None:
+def fetched(store: Replica, kept: str, root: str = "/") -> None:
     """The guard gets what the job waits for from home, which is back."""
     here, there = socket.socketpair()
     with ThreadPoolExecutor(1) as thread, here, there:
-        supplied = thread.submit(supply, there, kept)
+        supplied = thread.submit(supply, there, kept, root=root)
         store.fetch(here)
         supplied.result()
 
