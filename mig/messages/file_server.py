@@ -330,6 +330,8 @@ class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, 
     """Whether the guest ran before tracking began."""
     removed: list[bytes] | None = None
     """Paths that a boot has removed, and that the guest must not miss without a report."""
+    guesses: list[bytes] | None = None
+    """Paths that the guest may have created before tracking began."""
 
 
 @record(frozen=True, kw_only=True)

@@ -372,3 +372,24 @@ def test_a_guest_that_must_come_home_waits_for_the_dump_of_its_checkpoint(lab: L
     (event,) = lab.wait_for(lambda: lab.events(HOME, kind="move", pid=job.pid, to=HOME), "its move has ended")
     job.go("b")
     assert (states, event["outcome"], job.result()) == (["running"], "arrived", "one\n")
+
+
+@pytest.mark.thorough
+def test_jobs_that_were_saved_on_request_do_not_claim_each_others_temporary_files(own_lab: Callable[..., LabUnderTest]) -> None:
+    """Home has not seen who made them.  The first job's copy of the other's file is too old, and the second's copies are too new."""
+    lab = own_lab("--set", "auto=none")
+    text = "F=/tmp/${D##*/}; echo 1 > $F; step a; echo 2 >> $F; echo 3 >> $F.more; step b; echo $(cat $F $F.more) > result"
+    one, two = jobs = [Script(lab, name, text, caller="D=$PWD exec bash job.sh >/dev/null 2>&1") for name in ("one", "two")]
+    for job in jobs:
+        job.at("a")
+    one.sh("touch /tmp/one /tmp/two")  # after both have started
+    one.save()
+    for job in jobs:
+        job.go("a")
+        job.at("b")
+    two.save()
+    restart_home(lab)
+    for job in (two, one):
+        job.go("b")
+        assert (r := job.recover()).returncode == 0 and "/tmp" not in r.stderr, r
+        assert lab.path(HOME, f"{job.directory}/result").read_text() == "1 2 3\n"

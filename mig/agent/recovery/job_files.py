@@ -7,6 +7,7 @@ import contextlib
 import fcntl
 import logging
 import os
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ from mig.checkpoints.home_files import user_of
 from mig.errors import CannotMove
 from mig.homefs.undo import records
 from mig.homefs.undo.rollback import progress
+from mig.kernel import procfs
 from mig.messages import file_server as f
 from mig.tasks import paced
 
@@ -70,7 +72,10 @@ class JobFiles:
             about = self._kept.about()
             words = [part for word in about.command for part in word.split("=", 1)]
             paths = [os.fsencode(os.path.join(about.directory, word)) for word in ["", *words]]
-            await self._track(began=int(about.began * 1e9), paths=paths, untracked=self._untracked)
+            began = int(about.began * 1e9)
+            if self._untracked:  # that time is late by as long as the first move took, and a script makes its temporary files first
+                began = min(began, time.time_ns() - int(procfs.age_s(about.pid) * 1e9) - 2 * records.COARSE_NS)
+            await self._track(began=began, paths=paths, untracked=self._untracked)
             self._introduced = True
         await self.manifest()
 
@@ -137,11 +142,11 @@ class JobFiles:
         """
         entries = [Entry.from_map(m) for m in state.files or ()]
         self._offsets[number] = self._resources.files, self._shared_offsets()
-        paths = [e.path for e in entries if e.use & USED]
+        paths, guesses = [e.path for e in entries if e.use & USED and not e.is_guess], [e.path for e in entries if e.is_guess]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
         gone += await asyncio.to_thread(lambda: self.removed)
         self._introduced, self._untracked = state.files is not None, state.files is None
-        return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
+        return await self._track(number=number, paths=paths, guesses=guesses, removed=gone, began=int(self._kept.about().began * 1e9))
 
     @property
     def removed(self) -> list[bytes]:

@@ -51,6 +51,7 @@ class Entry(Mapped):
     shown: int = 0  # the inode number by which the job knows the file; 0: ino
     links: int = 0  # st_nlink; 0 from older versions
     handle: bytes = b""  # the file handle of a temporary file with several names, if its file system has handles
+    is_guess: bool = False  # it counts as USED only because its user changed it while the job ran untracked
 
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:

@@ -26,7 +26,7 @@ from mig.kernel import pidfd
 def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Entry]) -> set[bytes]:
     """Return the paths in the manifest of the checkpoint ``number`` that its job has not used, and another job has changed.  Blocks."""
     read = {e.path for e in accesses.since(kept.directory / ACCESSES, number).read}
-    near = {e.path: e for e in manifest if not e.use and e.path not in read}
+    near = {e.path: e for e in manifest if (e.is_guess or not e.use) and e.path not in read}
     mine, claimed = kept.about(), set[bytes]()
     for other in disk.everything() if near else ():
         with contextlib.suppress(disk.Damaged, r.Damaged, FileNotFoundError):  # it will not resume, or has just done so
@@ -35,10 +35,20 @@ def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Ent
             if other.name == kept.name or about.uid != mine.uid or not resumes:
                 continue
             for e in (Entry.from_map(m) for last in other.numbers()[-1:] for m in other.state(last).files or ()):
-                if e.use & USED and (own := near.get(e.path)) and (own.digest, own.target) != (e.digest, e.target):
+                if e.use & USED and not e.is_guess and (own := near.get(e.path)) and (own.digest, own.target) != (e.digest, e.target):
                     claimed.add(e.path)
             claimed.update(path for path, _ in changes(str(other.undo)))
     return {path for path in near if accesses.is_below(path, claimed)}
+
+
+def changed_by_others(own: Path, uid: int, candidates: set[bytes]) -> set[bytes]:
+    """Return the ``candidates`` that jobs of the user ``uid`` have changed since this boot, except the job with the directory ``own``."""
+    changed = set[bytes]()
+    for other in disk.everything():
+        with contextlib.suppress(disk.Damaged, r.Damaged, FileNotFoundError):  # it has just exited, or pruned its log
+            if other.name != own.name and ((about := other.about()).uid, about.boot) == (uid, pidfd.boot_id()):
+                changed.update(path for path, _ in changes(str(other.undo)))
+    return {path for path in candidates if accesses.is_below(path, changed)}
 
 
 def note_restored(kept: disk.CheckpointDir, manifest: Sequence[Entry]) -> None:

@@ -77,7 +77,8 @@ class Scanner:
         with acting_as(user):
             left = [path for path, inode in inodes.items() if path not in restored and _has_survived(path, inode, user.uid, w.taken)]
         tops = tuple(top for top in VOLATILE if any(path.startswith(top) for path in left))
-        return [e for e in w.entries if e.path in restored or e.path.startswith(tops)]
+        # A boot may spare some files, and an outdated guess would not come back.
+        return [e for e in w.entries if e.path in restored or (e.path.startswith(tops) and not e.is_guess)]
 
     def _store(self, name: str, paths: dict[float, list[bytes]]) -> None:
         if paths != _read(self._kept, name):
@@ -126,15 +127,17 @@ def after_boot(kept: CheckpointDir, number: int, taken: float, manifest: Sequenc
 
     A directory that it has used comes back whole, because a script may have removed it in the shutdown.
     """
-    paths = (other_jobs.restored(kept) & {e.path for e in manifest}).union(_read(kept, OUTDATED).get(taken, ()))
+    paths = (other_jobs.restored(kept) & {e.path for e in manifest}).union(changed := _read(kept, OUTDATED).get(taken, ()))
+    others = {e.path for e in manifest if e.is_guess}.intersection(changed)  # their own jobs may have restored them
     paths = {path for path in paths if not os.path.lexists(path)}
-    used = {e.path for e in manifest if e.use} | {e.path for e in accesses.since(kept.directory / ACCESSES, number).read}
+    used = {e.path for e in manifest if e.use and not e.is_guess}
+    used |= {e.path for e in accesses.since(kept.directory / ACCESSES, number).read}
     needed = set[bytes]()
     for path in used & paths:
         while path in paths:
             needed.add(path)
             path = os.path.dirname(path)
-    return needed, {path for path in paths if not accesses.is_below(path, needed)}
+    return needed, {path for path in paths | (others - used) if not accesses.is_below(path, needed)}
 
 
 def vanished(kept: CheckpointDir, number: int, taken: float) -> set[bytes]:

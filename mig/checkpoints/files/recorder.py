@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, mount_points, own_files, removed
+from mig.checkpoints.files import ACCESSES, COPIES, dir_offsets, mount_points, other_jobs, own_files, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.scratch import packed_xattrs
@@ -84,8 +84,13 @@ class Recorder:
             if m.paths is not None:  # a restart
                 self._server.number_owners.restored = progress.first_keys(f"{m.directory}/undo")
         with acting_as(self._user):
-            for path in [*(m.paths or ()), *(self._made_untracked() if m.untracked else ())]:
-                self._tracker.add(os.path.realpath(path) if m.number is None else path)
+            used = [os.path.realpath(path) if m.number is None else path for path in m.paths or ()]
+            if not self._tracker.root and (guesses := self._made_untracked() if m.untracked else m.guesses):
+                self._tracker.guesses = set()
+                used += self._tracker.scratch()
+                self._tracker.guesses = set(guesses)
+            for path in used:
+                self._tracker.add(path)
         return self._tracker.log.unwritten
 
     def wrap(self, table: Table, mount: Mount) -> Table:
@@ -125,6 +130,8 @@ class Recorder:
         """
         copies, known = Copies(Path(directory) / COPIES), self._known
         held = self._held()
+        if self._tracker.guesses and not self._is_frozen:
+            self._tracker.guesses -= other_jobs.changed_by_others(Path(directory), self._user.uid, set(self._tracker.guesses))
         with acting_as(self._user):
             scratch, uncovered = self._scratch()
             if not self._tracker.root:
@@ -134,6 +141,7 @@ class Recorder:
         room, self._known = {True: BUDGET, False: BUDGET}, {}
         for e in sorted(entries.values(), key=lambda e: (not e.use, e.size)):
             e.shown = self._server.number_owners.restored.get((e.dev, e.ino), (0, 0))[1]
+            e.is_guess = e.path in self._tracker.guesses
             if not stat.S_ISREG(e.mode):
                 continue
             volatile = e.path in scratch

@@ -53,6 +53,8 @@ class Tracker:
         self.unhashed: set[tuple[int, int]] = set()
         """The files in recent manifests that have no digest of their whole contents."""
         self._scratch: set[bytes] = set()
+        self.guesses: set[bytes] = set()
+        """Temporary paths that the job may have created before tracking began, and has not used since."""
         self._lock = threading.Lock()
         self._read: set[tuple[int, ...]] = set()
         self._changed: set[tuple[int, int]] = set()
@@ -62,20 +64,24 @@ class Tracker:
         self._read, self._changed = set(), set()
 
     def scratch(self) -> list[bytes]:
-        """Return the paths in /tmp and similar directories that the guest has used."""
+        """Return the paths in /tmp and similar directories that the guest has used, and then the guesses."""
         with self._lock:
-            return list(self._scratch)
+            return [*self._scratch, *self.guesses]
 
     def add(self, path: bytes) -> None:
         """Remember ``path`` if a boot would remove it.  That never applies to a guard's replica."""
         if not self.root and is_volatile(path):
             with self._lock:
                 self._scratch.add(path)
+                while self.guesses and path:
+                    self.guesses.discard(path)
+                    path = path.rpartition(b"/")[0]
 
     def discard(self, path: bytes) -> None:
         """Forget a temporary path that no longer exists."""
         with self._lock:
             self._scratch.discard(path)
+            self.guesses.discard(path)
 
     def path(self, fd: int) -> tuple[bytes, bool]:
         """Return the path under which the guest knows the file ``fd``, and whether the file still has that name."""
