@@ -14,7 +14,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Step, path_of
-from mig.homefs.undo.rollback.progress import Checked
+from mig.homefs.undo.rollback.progress import RETAINED, Checked
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer.generation import kept_as
 from mig.kernel import libc, syscalls
@@ -32,7 +32,8 @@ class ConflictCheck:
 
     def __init__(self, directory: str, history: History, tree: Tree, data: Callable[[int], int], *, booted: bool) -> None:
         self._directory, self._history, self._tree, self._data = directory, history, tree, data
-        self._booted, self._may_stay = booted, history.may_stay()
+        self._booted, (self._may_stay, self._empty) = booted, history.may_stay()
+        self._transient = history.transient()
         self._steps: dict[Key, list[Step]] = {}
         for step in history.steps:
             if isinstance(step.record, r.Found) and step.version is not None:
@@ -40,9 +41,9 @@ class ConflictCheck:
         self._changed_in = {name[0] for step in history.steps for name, _ in step.named}
         self.checked: Checked = {}
 
-    def made_directories(self) -> list[bytes]:
-        """Return the paths of directories that the guest created and that must stay if another process has them open."""
-        return [place.path() for place in self._may_stay]
+    def retainable(self) -> list[bytes]:
+        """Return the paths of directories and empty files that the guest created and that must stay if another process has them open."""
+        return [place.path() for place in self._may_stay] + [path_of(*name) for name in self._empty]
 
     def conflicts(self, in_use: set[bytes]) -> list[str]:
         """Return one message per conflicting path, and fill the history's ``busy`` and ``staying``.  ``in_use`` comes from
@@ -53,7 +54,11 @@ class ConflictCheck:
             if place.is_in(history.root):  # else its directory is gone
                 try:
                     self._tree.fd(place)
-                    why = self._of_name(place, name, key)
+                    why = "" if (place, name) in self._transient else self._of_name(place, name, key)
+                    if (place, name) in self._empty and (why == CHANGED or path_of(place, name) in in_use):
+                        st = self._tree.look(place, name)
+                        if st is not None and (st.st_dev, st.st_ino) == key and not st.st_size:
+                            why, self.checked[key] = "", RETAINED
                 except OSError as e:
                     found.setdefault(place.path(), f"it is not where the guest knew it: {e.strerror}")
                 else:
@@ -142,7 +147,7 @@ class ConflictCheck:
         if os.readlink(b"/proc/self/fd/%d" % fd) == place.path() + b" (deleted)":
             return {place.path(): "it is a mount of a directory that has been removed"}
         for name in self._tree.names(place) if place in history.made else ():
-            if (place, name) not in history.names:
+            if (place, name) not in history.names or (place, name) in self._transient:
                 if not may_stay:
                     return {path_of(place, name): "somebody else has made it, in a directory that the guest has renamed or replaced"}
                 history.staying.add(place)

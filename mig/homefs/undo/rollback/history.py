@@ -112,11 +112,12 @@ class History:
         seen: Callable[[int], Seen],
         look: Look | None,
         contents: Callable[[int], r.Contents] = lambda slot: r.Contents(),
+        handle: Callable[[bytes], bytes] = lambda path: b"",
     ) -> None:
         """Add the records of one generation; ``seen`` and ``contents`` return its slots.
 
         For the newest generation pass ``look``, which looks a name up on disk: the server may have been killed before making the last
-        change.
+        change.  ``handle`` returns the file handle for a path.
         """
         self._directories, slots, versions, first = {}, dict[Key, int](), dict[int, Version](), len(self.steps)
         done = without_failed(records)
@@ -137,7 +138,7 @@ class History:
                 self.versions[record.key] = [Version(generation, 0, contents(record.slot))]
                 self.kept.pop(record.key, None)
                 self._made(make, record.key, record.slot)
-            elif isinstance(record, r.NAMES) and look is not None and n == names[-1] and not self._was_done(record, done[n:], look):
+            elif isinstance(record, r.NAMES) and look is not None and n == names[-1] and not self._was_done(done, n, look, handle):
                 self.settled = r.Failed()
                 continue
             elif not isinstance(record, r.Old):
@@ -165,9 +166,11 @@ class History:
         self.left |= {key: seen(slot) for key, slot in slots.items()}
         self.left = {key: state for key, state in self.left.items() if key in named or r.is_directory(state.mode)}
 
-    def _was_done(self, change: r.Make | r.Link | r.Remove | r.Rename, rest: list[r.Record], look: Look) -> bool:
-        """Return whether the last logged ``change`` took place.  ``rest`` is the log from that record on."""
-        if has_result(rest):
+    def _was_done(self, records: list[r.Record], n: int, look: Look, handle: Callable[[bytes], bytes]) -> bool:
+        """Return whether ``records[n]``, the last logged change of a name, took place."""
+        change = records[n]
+        assert isinstance(change, r.NAMES)
+        if has_result(records[n:]):
             return True
         try:
             directory, name = (change.new_directory, change.new_name) if isinstance(change, r.Rename) else (change.directory, change.name)
@@ -182,8 +185,9 @@ class History:
                 return now != NOTHING
             case r.Link(key=key) | r.Rename(key=key):
                 return now == key
-            case r.Remove(key=key):
-                return now != key
+            case r.Remove(key=key):  # another process may have made the name again, and got the same inode number
+                was = next((x.handle for x in reversed(records[:n]) if isinstance(x, r.Found | r.New) and x.key == key), b"")
+                return now != key or (bool(was) and handle(path_of(self._directories[directory], name)) not in (was, b""))
 
     def _step(self, step: Step) -> None:
         match step.record:
@@ -279,9 +283,30 @@ class History:
             return bool(left.others)
         return left.is_changed(ctime, mtime, links) and not any(a <= timestamps.latest(ctime) and ctime <= b for a, b in self._restored)
 
-    def may_stay(self) -> set[Directory]:
-        """Return the directories that the guest created and that can stay for others' files without harm when the guest repeats its
-        work.
+    def transient(self) -> set[Name]:
+        """Return the names that the guest has only created and removed again, such as locks.  There is nothing to undo for them, and
+        others may have them now.  A directory also counts as itself with an empty name.
+        """
+        linked = {step.record.key for step in self.steps if isinstance(step.record, r.Link)}
+        names, lasting = {name for name, key in self.names.items() if key == NOTHING}, set[Name]()
+        made, directories = set[Name](), dict[Directory, Name]()
+        for step in self.steps:
+            if isinstance(step.record, r.Make) and step.made not in linked:
+                made.add(name := (step.place, step.name))
+                directories |= {step.moved: name} if step.moved else {}
+            elif isinstance(step.record, r.Remove) and (step.place, step.name) in made:
+                made.remove((step.place, step.name))
+            else:
+                lasting.update(name for name, _ in step.named)
+        todo = [*lasting, *(self.names.keys() - names)]
+        for name in todo:  # the undo of a step needs its directory
+            names.discard(name)
+            todo += [directories.pop(name[0])] if name[0] in directories else []
+        return names | {(place, b"") for place, name in directories.items() if name in names}
+
+    def may_stay(self) -> tuple[set[Directory], set[Name]]:
+        """Return the directories and empty files that the guest created and that can stay for others without harm when the guest repeats
+        its work.
 
         Neither they nor an ancestor was renamed or removed, and their names were unused at the mark.
         """
@@ -295,7 +320,12 @@ class History:
                 place = place.parent
             return place is self.root
 
-        return set(filter(is_plain, self.made))
+        def is_empty(key: Key) -> bool:
+            is_file = key in self.left and stat.S_ISREG((left := self.left[key]).mode) and left.links == 1 and left.mode & stat.S_IWUSR
+            return bool(is_file) and all(v.is_unwritten and not v.size for v in self.versions.get(key, ()))
+
+        empty = {(step.place, step.name) for step in self.steps if step.made and is_empty(step.made) and is_plain(step.place)}
+        return set(filter(is_plain, self.made)), {name for name in empty if changes[name] == 1}
 
     def _made(self, make: Step, key: Key, slot: int) -> None:
         make.made = self.names[make.place, make.name] = key

@@ -85,7 +85,7 @@ class LostSteps:
         if (st := look(path)) is None:
             return key == NOTHING or (self._booted and volatile_dirs.is_volatile(path))
         is_same = (st.st_dev, st.st_ino) in (key, (self._restored or {}).get(key, key))
-        return is_same and not self._reuse.is_predecessor(key, _handle(path), is_directory=r.is_directory(st.st_mode))
+        return is_same and not self._reuse.is_predecessor(key, handle_of(path), is_directory=r.is_directory(st.st_mode))
 
 
 def _may_restore(step: Step, name: Name) -> bool:
@@ -108,7 +108,8 @@ def look(path: bytes) -> os.stat_result | None:
         return None
 
 
-def _handle(path: bytes) -> bytes:
+def handle_of(path: bytes) -> bytes:
+    """Return the lasting handle of the file at ``path``, or b""."""
     try:
         fd = rights.reading(lambda: os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
     except (FileNotFoundError, NotADirectoryError):

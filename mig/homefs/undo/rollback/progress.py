@@ -128,6 +128,8 @@ def begin_again(directory: str) -> None:
 
 Checked = dict[Key, tuple[int, int]]
 """The size and mtime of each regular file at the time when it passed the conflict check."""
+RETAINED = (-1, -1)
+"""The value in :data:`Checked` for an empty file that stays for others (:mod:`.retained_dirs`)."""
 
 
 def note_checked(directory: str, files: Checked, stopped: str = "") -> None:

@@ -24,6 +24,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import progress, renumbering, retained_dirs, volatile_dirs
 from mig.homefs.undo.rollback.conflicts import ConflictCheck
 from mig.homefs.undo.rollback.history import History, Look
+from mig.homefs.undo.rollback.lost_steps import handle_of
 from mig.homefs.undo.rollback.progress import Progress
 from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
 from mig.homefs.undo.rollback.steps import ConcurrentWrite, Rollback
@@ -118,7 +119,7 @@ def _data(directory: str, held: contextlib.ExitStack, number: int) -> int:
 
 
 def _check(directory: str, check: ConflictCheck, user: User) -> list[str]:
-    in_use = retained_dirs.in_use(check.made_directories())
+    in_use = retained_dirs.in_use(check.retainable())
     with acting_as(user):
         found = check.conflicts(in_use)
     if not found:
@@ -165,7 +166,7 @@ def read_history(directory: str, numbers: list[int], user: User, look: Look | No
             with acting_as(user):
                 devices.learn(r.read(written))
                 records = progress.translated(written, r.read(written), earlier)
-                history.add(number, devices.translated(records), seen, look if number == numbers[-1] else None, contents)
+                history.add(number, devices.translated(records), seen, look if number == numbers[-1] else None, contents, handle_of)
         except r.Damaged as e:
             why.append(f"the log of what was changed after mark {number} is damaged: {e}")
     return history, why

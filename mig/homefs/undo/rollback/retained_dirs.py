@@ -3,12 +3,15 @@
 The restarted guest will make them again.  mkdir(2) must succeed as it did the first time: programs fail on EEXIST, or take it for a lock
 that somebody else holds.  The host's kernel answers EEXIST by itself if it can look the name up, so such a directory is hidden from the
 guest until its mkdir, which then takes it over.  A guest that goes another way this time sees it once the lost time has long passed.
+
+The same holds for an empty file.  It may be a lock file, and a new one would not exclude those who have locked the old one.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -48,7 +51,7 @@ def forget(directory: str) -> None:
 def in_use(paths: Iterable[bytes]) -> set[bytes]:
     """Return those of ``paths`` that another process has open or as its working directory.  Needs root.
 
-    This includes what another guest has looked up, because its file server holds that open.
+    This includes a directory that another guest has looked up, because its file server holds that open.
     """
     wanted, found = set(paths), set[bytes]()
     for pid in filter(str.isdigit, os.listdir("/proc") if wanted else ()):
@@ -57,7 +60,9 @@ def in_use(paths: Iterable[bytes]) -> set[bytes]:
             with contextlib.suppress(OSError):  # it has ended
                 for link in ("cwd", *(f"fd/{fd}" for fd in os.listdir(f"/proc/{tid}/fd"))):
                     with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                        found |= {os.fsencode(procfs.readlink(f"/proc/{tid}/{link}"))} & wanted
+                        path = os.fsencode(procfs.readlink(its := f"/proc/{tid}/{link}"))
+                        if path in wanted and (os.lstat(its).st_mode & 0o600 or not os.path.isfile(its)):  # O_PATH gives mode 0
+                            found.add(path)
     return found
 
 
@@ -84,7 +89,8 @@ class RetainedDirs:
         self._since = self._since or time.monotonic()
         for name, (_, inode, lost_s) in list(self.names.get(parent, {}).items()):
             try:
-                is_there = os.stat(name, dir_fd=fd, follow_symlinks=False).st_ino == inode
+                st = os.stat(name, dir_fd=fd, follow_symlinks=False)
+                is_there = st.st_ino == inode and (stat.S_ISDIR(st.st_mode) or not st.st_size)
             except FileNotFoundError:
                 is_there = False
             except PermissionError:  # the request finds that out by itself

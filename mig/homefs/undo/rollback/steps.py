@@ -13,7 +13,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import retained_dirs, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, path_of
-from mig.homefs.undo.rollback.progress import Checked, Progress
+from mig.homefs.undo.rollback.progress import RETAINED, Checked, Progress
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer.generation import kept_as
 
@@ -36,6 +36,8 @@ class Rollback:
         self._names: dict[Key, set[Name]] | None = None
         self._booted = False
         self._volatile = volatile_dirs.directories(history)
+        self._transient = history.transient()
+        self._retained = {name for name, key in history.names.items() if checked.get(key) == RETAINED}
 
     def run(self, *, booted: bool) -> None:
         """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`ConcurrentWrite`."""
@@ -43,7 +45,7 @@ class Rollback:
         before, may_be_begun = self._progress.steps, self._progress.is_resumed
         for n, step in enumerate(reversed(self._history.steps), 1):
             step.revert()
-            if isinstance(step.record, (r.Old, r.New)) or step.refused:
+            if isinstance(step.record, (r.Old, r.New)) or step.refused or (step.place, step.name) in self._transient:
                 continue
             if n <= before or may_be_begun:
                 self._checked.pop(step.record.key if isinstance(step.record, r.Found) else step.made or NOTHING, None)
@@ -80,6 +82,10 @@ class Rollback:
 
     def _undo(self, step: Step) -> None:
         match step.record:
+            case _ if (step.place, step.name) in self._retained:
+                if step.made:
+                    self._checked.pop(step.made, None)  # an older file may have had its inode
+                    self._retain(step, step.made)
             case r.Found() as found:
                 self._found(step, found)
             case r.Make(is_directory=is_directory) if made := step.made:
@@ -106,9 +112,12 @@ class Rollback:
             except OSError as e:
                 if e.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                     raise
+        self._retain(step, key)
+        return False
+
+    def _retain(self, step: Step, key: Key) -> None:
         self._history.busy.add(step.place)
         retained_dirs.note(self._directory, path_of(step.place, step.name), self._now(key)[1], self._lost_s)
-        return False
 
     def _remove(self, place: Directory, name: bytes, key: Key, *, is_directory: bool) -> bool:
         """Remove ``name`` if it is the file ``key``, and return whether it was."""

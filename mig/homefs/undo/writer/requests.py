@@ -196,16 +196,29 @@ class UndoLayer:
         above = self._o.nodes.get(node)
         return self._log.retained.within(above.key, above.fd)
 
-    def _take_over(self, q: Request) -> bytes:
-        """Answer a MKDIR with the retained directory of that name."""
-        self._o.nodes.changed(q.node)
-        return self._o.nodes.lookup(q.node, p.name_at(q.body, p.MKDIR_IN.size))
+    def _take_over(self, q: Request, name: bytes, do: Callable[[Request], bytes] | None = None, *, is_directory: bool = False) -> bytes:
+        """Answer a request to create ``name`` with the retained file of that name, by ``do`` or a lookup.  Returns b"" if there is none."""
+        if not self._log.retained.names:
+            return b""
+        with self._log.names:
+            if name not in self._hidden(q.node):
+                return b""
+            above, reply = self._o.nodes.get(q.node), b""
+            if (st := _look(above.fd, name)) and stat.S_ISDIR(st.st_mode) == is_directory:
+                self._o.nodes.changed(q.node)
+                reply = self._make(q, name, do or (lambda q: self._o.nodes.lookup(q.node, name)), is_directory=is_directory, exists=True)
+            self._log.retained.reveal(above.key, name)
+            return reply
 
     # -- new names ---------------------------------------------------------------------------------------------------------------------
 
     def create(self, q: Request) -> bytes:
         name, body = p.name_at(q.body, p.CREATE_IN.size), q.body
         flags, *others = p.CREATE_IN.unpack_from(body)
+        if self._log.retained.names:
+            q.body = memoryview(p.CREATE_IN.pack(flags & ~os.O_EXCL, *others) + body[p.CREATE_IN.size :])
+            if reply := self._take_over(q, name, self._o.create):
+                return reply
         q.body = memoryview(p.CREATE_IN.pack(flags | os.O_EXCL, *others) + body[p.CREATE_IN.size :])
         try:
             return self._make(q, name, self._o.create)
@@ -228,16 +241,11 @@ class UndoLayer:
     def mknod(self, q: Request) -> bytes:
         if self._o.is_toolbox(q.node):
             return self._o.mknod(q)
-        return self._make(q, p.name_at(q.body, p.MKNOD_IN.size), self._o.mknod)
+        return self._take_over(q, name := p.name_at(q.body, p.MKNOD_IN.size)) or self._make(q, name, self._o.mknod)
 
     def mkdir(self, q: Request) -> bytes:
         name = p.name_at(q.body, p.MKDIR_IN.size)
-        with self._log.names:
-            if not (self._log.retained.names and name in self._hidden(q.node)):
-                return self._make(q, name, self._o.mkdir, is_directory=True)
-            reply = self._make(q, name, self._take_over, is_directory=True, exists=True)
-            self._log.retained.reveal(self._o.nodes.get(q.node).key, name)
-            return reply
+        return self._take_over(q, name, is_directory=True) or self._make(q, name, self._o.mkdir, is_directory=True)
 
     def symlink(self, q: Request) -> bytes:
         return self._make(q, p.name_at(q.body), self._o.symlink)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from pathlib import Path
 
-from tests.support.kernel.homefs_host import Home, Host, home, host
+import pytest
+
+from tests.support.kernel.homefs_host import Home, Host, home, host, served
 from tests.support.kernel.undo_log import log_directory
+from tests.support.kernel.weak_disk import own_ext4
+from tests.support.waiting import until
 
 __all__ = ["home", "host", "log_directory"]
 
@@ -74,3 +79,30 @@ def test_a_guest_that_does_not_make_it_again_sees_it_in_the_end(log_directory: s
         assert home.ask("forget marks", before=-1) == {"op": "marks forgotten"} and os.listdir(log_directory) == []
     finally:
         home.end()
+
+
+@pytest.mark.parametrize("lock", ['os.mkdir("lock"); os.mknod("lock/owner")', 'os.mknod("lock")'])
+def test_a_neighbour_holds_a_lock_that_the_guest_has_made_and_removed(tmp_path: Path, log_directory: str, lock: str) -> None:
+    """On ext4 it has the inode number of the guest's."""
+    with own_ext4(tmp_path / "image", top := tmp_path / "disk"), served(here=str(top)) as home:
+        home.ask("mark", number=1, directory=log_directory)
+        free = os.statvfs(top).f_ffree
+        home.host().run(f'{lock}; os.system("rm -r lock")')
+        until(lambda: os.statvfs(top).f_ffree == free, "the file server has closed it")
+        home.run(lock)
+        assert home.ask("undo", to=1)["conflicts"] == []
+        assert home.host().run('say(fails(os.mkdir, "lock"))') == "EEXIST" and (top / "lock/owner").exists() == ("owner" in lock)
+
+
+@pytest.mark.parametrize("mode", ["w", "r"])
+def test_a_lock_file_that_the_guest_has_made_stays_for_its_holder(home: Home, host: Host, log_directory: str, mode: str) -> None:
+    home.ask("mark", number=1, directory=log_directory)
+    host.run('os.mkdir("out"); open("out/lock", "x"); open("out/unused", "x")')
+    with open(f"{home.here}/out/lock", mode) as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        for _ in range(2):
+            assert home.ask("undo", to=1)["conflicts"] == [] and found(home) == {"out/lock"}
+            home.host().run("""
+                import fcntl; os.mkdir("out"); assert os.listdir("out") == []
+                assert fails(fcntl.flock, open("out/lock", "x"), fcntl.LOCK_EX | fcntl.LOCK_NB) == "EAGAIN"
+            """)
