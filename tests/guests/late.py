@@ -27,7 +27,10 @@ def main() -> None:
             n += 1
             time.sleep(0.02)
     import fractions  # for the first time
+    import multiprocessing
 
+    multiprocessing.Lock()  # in /dev/shm
+    assert os.cpu_count() and os.system("sed -n '' /dev/null && rm $(mktemp)") == 0  # libselinux looks into /sys/fs
     with open("settings/of the end") as f:
         part = fractions.Fraction(f.read())
     (rows,) = db.execute("select count(*) from results").fetchone()

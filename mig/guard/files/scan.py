@@ -89,7 +89,8 @@ class Scanner:
         while waiting:
             key, path = waiting.popleft()
             if (names := self._list(key, path)) is not None:
-                is_part = key in self._near or any(name.endswith(PARTS) for name in names)
+                is_public = self.seen.facts[key].st.st_mode & stat.S_ISVTX if key in self.seen.facts else False  # such as /tmp
+                is_part = key in self._near or (not is_public and any(name.endswith(PARTS) for name in names))
                 waiting.extend(
                     (its, self.seen.facts[its].path) for its in self._directories(key, names, is_part=is_part) if its in self.used
                 )

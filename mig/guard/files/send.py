@@ -41,6 +41,12 @@ PARTS_MOST = 256 << 20
 """Maximum bytes per checkpoint of files that are replicated before the job has used them."""
 _AT_ONCE = 16
 """Blocks that are read together."""
+_COMMON = (
+    "/tmp", "/dev/shm", "/bin/sh", "/lib64/ld-linux-x86-64.so.2", "/etc/ld.so.cache", "/etc/alternatives", "/sys/fs/selinux",
+    "/sys/fs/cgroup/cpu.max", "/sys/devices/system/cpu/online", "/sys/devices/system/cpu/possible",
+    "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/lib/locale/C.utf8/LC_MESSAGES", "/usr/share/locale", "/etc/selinux",
+)  # fmt: skip
+"""Paths that exec, glibc, libselinux and common runtimes use.  A job that first does so after a takeover would wait until home is back."""
 
 
 @dataclass
@@ -86,7 +92,7 @@ def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: list
     have = replicas.Have.from_map(wire.recv(conn))
     old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
     # the host may have written anything into the images from which these paths are
-    used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
+    used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name([*extra, *_COMMON], may=os.R_OK))
     look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(CheckpointDir(Path(kept))))
     look.mounts = as_user(kept, lambda: access_log.used_mounts(f"{kept}/used", extra))
     if twice := min((sorted(paths.values()) for paths in look.mounts.values() if len(paths) > 1), default=None):
