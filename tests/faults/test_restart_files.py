@@ -393,3 +393,19 @@ def test_jobs_that_were_saved_on_request_do_not_claim_each_others_temporary_file
         job.go("b")
         assert (r := job.recover()).returncode == 0 and "/tmp" not in r.stderr, r
         assert lab.path(HOME, f"{job.directory}/result").read_text() == "1 2 3\n"
+
+
+@pytest.mark.thorough
+def test_an_empty_lock_file_is_no_input(lab: LabUnderTest) -> None:
+    """The undo of the neighbour that has created it removes it."""
+    job = Script(lab, "flocked", "step a; flock lock echo locked > result; step b; : > done", "-N", "n2", setup="touch lock")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh("rm lock")
+    job.kill_host()
+    lab.wait_for(lambda: any(lab.events(HOME, kind=kind, pid=job.pid) for kind in ("lost", "recover")), "home has decided")
+    assert lab.events(HOME, kind="recover", outcome="stored", pid=job.pid)
+    job.go("b")
+    assert job.result() == "locked\n"

@@ -100,6 +100,8 @@ class Inputs:
                 (verdict.fatal if impossible else verdict.changed).append(f"{path} {why}")
         for e in map(self._since.completed, self._since.read):
             with self._found(os.fsdecode(e.path)) as fd, acting_as(self._user):
+                if fd < 0 and stat.S_ISREG(e.mode) and not e.size:
+                    continue  # it had no contents to mix: flock(1) reads a lock file, which the undo of its creator removes
                 if fd < 0 or not e.matches(fd):
                     verdict.changed.append(f"{e.name} {_GONE if fd < 0 else 'was changed or replaced'}, and the job had read it since")
                 elif not e.is_certain(fd):
