@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from mig.homefs.undo import files
+from mig.homefs import identity
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights, volatile_dirs
@@ -85,7 +85,7 @@ class LostSteps:
         if (st := look(path)) is None:
             return key == NOTHING or (self._booted and volatile_dirs.is_volatile(path))
         is_same = (st.st_dev, st.st_ino) in (key, (self._restored or {}).get(key, key))
-        return is_same and not self._reuse.is_predecessor(key, _handle(path))
+        return is_same and not self._reuse.is_predecessor(key, handle_of(path), is_directory=r.is_directory(st.st_mode))
 
 
 def _may_restore(step: Step, name: Name) -> bool:
@@ -108,12 +108,13 @@ def look(path: bytes) -> os.stat_result | None:
         return None
 
 
-def _handle(path: bytes) -> bytes:
+def handle_of(path: bytes) -> bytes:
+    """Return the lasting handle of the file at ``path``, or b""."""
     try:
         fd = rights.reading(lambda: os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
     except (FileNotFoundError, NotADirectoryError):
         return b""
     try:
-        return files.handle(fd)
+        return identity.handle(fd)
     finally:
         os.close(fd)
