@@ -25,5 +25,5 @@ def test_a_call_on_the_second_cpu_does_not_go_unreported(pool, terminal, before,
     pool.home.wait_for(lambda: pool.home.try_run("test -e ~ann/started").returncode == 0, what="the job runs")
     pool.host.run(meanwhile)
     assert "status 0" in terminal.run("touch go; wait $!; echo status $?")
-    (line,) = pool.home.run("cat ~ann/output").splitlines()
+    (line,) = pool.home.run("grep -v 'the clock of vm2' ~ann/output").splitlines()  # the machines have no NTP
     assert warning in line
