@@ -116,6 +116,8 @@ class State(Mapped):
     """The warnings that the job is to get at its exit, for what happened before the checkpoint."""
     unreliable: bool = False
     """Whether they turn its exit status 0 into 74."""
+    pid_ranges: list[list[int]] = field(default_factory=list)
+    """The first and last PID of the ranges that the job's children have used, oldest first.  Older versions do not record them."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:

@@ -177,8 +177,8 @@ class CheckpointReceiver:
         self.manifest: list[Any] | None = None
         """The manifest of the guest's files, set once the guest is frozen."""
         self.warnings: list[str] = []
-        """As in :class:`State`, like ``unreliable``; set with the manifest."""
-        self.unreliable = False
+        """As in :class:`State`, like ``unreliable`` and ``pid_ranges``; set with the manifest."""
+        self.unreliable, self.pid_ranges = False, list[list[int]]()
         self.frozen_at: tuple[float, clocks.Pair] | None = None
         """The wall time and the guest's clocks at the mark.  Its pages may take minutes longer, while it runs again."""
         self.sync: Callable[[list[Any]], None] = lambda manifest: None
@@ -248,6 +248,7 @@ class CheckpointReceiver:
         state = State(facts, taken, self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
         state.clocks, state.ahead, state.boot = list(its_clocks), list(self._ahead()), pidfd.boot_id()
         state.files, state.warnings, state.unreliable = self.manifest, self.warnings, self.unreliable
+        state.pid_ranges = self.pid_ranges
         self.sync(self.manifest or [])
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())

@@ -10,6 +10,7 @@ FIRST_PID = 300
 MIN_SIZE = 64
 """The smallest usable range: CRIU's own processes need some of it."""
 MAX_SIZE = 32768
+_MAX_RECENT = 2048
 
 
 class PidRange(NamedTuple):
@@ -26,6 +27,16 @@ class PidRange(NamedTuple):
     def has(self, pid: int) -> bool:
         """Return whether ``pid`` is in the range."""
         return self.first <= pid <= self.last
+
+
+def parse(stored: object) -> list[PidRange]:
+    """Return the valid ranges in a list of pairs, which may come from a user's export."""
+    found = []
+    for pair in stored if isinstance(stored, list) else ():
+        match pair:
+            case [int(first), int(last)] if 0 < first <= last:
+                found.append(PidRange(first, last))
+    return found
 
 
 def merge(ranges: Iterable[PidRange]) -> list[PidRange]:
@@ -63,16 +74,25 @@ def range_size(limit: int, guests: int) -> int:
     return max(2 * MIN_SIZE, min(MAX_SIZE, limit // (16 + 4 * guests)))
 
 
-def choose(size: int, limit: int, cursor: int, taken: Iterable[PidRange], recent: Iterable[PidRange]) -> PidRange | None:
+def newest(used: Sequence[PidRange], most: int) -> list[PidRange]:
+    """Return the last of ``used`` that together have at most ``most`` PIDs."""
+    first = len(used)
+    while first > max(0, len(used) - _MAX_RECENT) and (most := most - used[first - 1].size) >= 0:
+        first -= 1
+    return list(used[first:])
+
+
+def choose(size: int, limit: int, cursor: int, taken: Iterable[PidRange], recent: Iterable[PidRange], seed: int = 0) -> PidRange | None:
     """Return a range of at most ``size`` PIDs below ``limit`` that avoids ``taken``, or None if no usable one is left.
 
     The search starts opposite home's ``cursor``, and skips ``recent`` (used by earlier guests) while there is room. This maximizes the
-    time until a PID is reused, which matters for files that are named after a process and outlive it.
+    time until a PID is reused, which matters for files that are named after a process and outlive it. ``seed`` shifts the start,
+    so that other nodes and boots, whose cursors are often close to this one, choose other PIDs.
     """
     taken = [*taken, PidRange(cursor, cursor + 2 * margin(limit)), PidRange(0, cursor + 2 * margin(limit) - limit + FIRST_PID)]
     if cursor >= limit:
         taken.pop()
-    start = (cursor + limit // 2) % limit
+    start = (cursor + limit // 2 + (seed + limit // 8) % max(1, limit // 4) - limit // 8) % limit
     for avoided in ([*taken, *recent], taken):
         gaps = _gaps(avoided, limit)
         later = [PidRange(max(g.first, start), g.last) for g in gaps if g.last >= start]

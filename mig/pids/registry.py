@@ -13,6 +13,7 @@ import logging
 import os
 import threading
 import time
+import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import field
 from pathlib import Path
@@ -35,7 +36,6 @@ steering_fds: set[int] = set()
 """The descriptors of the thread of :func:`start_steering`, once it runs."""
 
 CURSOR = "/proc/sys/kernel/ns_last_pid"
-_RECENT_RANGES = 2048
 _FORKS_PER_S = 100_000
 """The highest rate of allocation that the checks of home's cursor allow for."""
 _CHECK_S = 0.01, 0.1
@@ -63,16 +63,17 @@ def reserved() -> list[PidRange]:
     return _without_dead(_load()).all_reserved()
 
 
-def allocate(limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False) -> PidRange | None:
+def allocate(limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False, used: Iterable[PidRange] = ()) -> PidRange | None:
     """Reserve a new range below ``limit`` for this process; None if there is no room. Blocks, and raises ``OSError``.
 
-    ``busy``: the guest has used up a range, and gets a larger one.
+    ``busy``: the guest has used up a range, and gets a larger one. What it has ``used`` is skipped while there is room.
     """
     with _locked() as (table, me):
         limit = min(limit, pid_max())
         size = ranges.range_size(limit, len(table.reserved.keys() - {me})) * (2 if busy else 1)
         taken = [*table.all_reserved(), *avoid, *ranges.singles(_pids_in_use())]
-        found = ranges.choose(size, limit, int(Path(CURSOR).read_text()), taken, table.recent)
+        seed = zlib.crc32(os.fsencode(pidfd.boot_id() + os.uname().nodename))
+        found = ranges.choose(size, limit, int(Path(CURSOR).read_text()), taken, [*table.recent, *used], seed)
         if found is not None:
             table.reserved.setdefault(me, []).append(found)
         return found
@@ -84,10 +85,7 @@ def retain(held: Iterable[PidRange], used: Iterable[PidRange] = ()) -> None:
         table.reserved[me] = list(held)
         if not table.reserved[me]:
             del table.reserved[me]
-        table.recent = [*table.recent, *used][-_RECENT_RANGES:]
-        excess = sum(r.size for r in table.recent) - pid_max() // 2
-        while excess > 0:
-            excess -= table.recent.pop(0).size
+        table.recent = ranges.newest([*table.recent, *used], pid_max() // 2)
 
 
 def open_cursor() -> int:
@@ -181,12 +179,15 @@ def _pids_in_use() -> set[int]:
     return found
 
 
-def _checkpointed_pids() -> Iterator[int]:
-    """Yield the PIDs in each job's newest checkpoint. After a boot they must not go to the jobs that happen to resume first."""
+def _checkpointed_pids() -> list[PidRange]:
+    """Return the PIDs that each job has had up to its newest checkpoint. After a boot they must not go to the jobs that resume first."""
+    used, living = list[PidRange](), set[int]()
     for job in disk.everything():
         with contextlib.suppress(MigError, OSError):  # the job's own restart reports that
-            for number in job.numbers()[-1:]:
-                yield from job.facts(number).tree
+            for state in map(job.state, job.numbers()[-1:]):
+                used += ranges.parse(state.pid_ranges)
+                living.update(state.facts.tree)
+    return ranges.newest(used, pid_max() // 2) + ranges.singles(living)
 
 
 def _file() -> Path:
@@ -217,7 +218,7 @@ def _locked() -> Iterator[tuple[_Table, str]]:
     with open(paths.PIDS / "ranges.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
-            table = _without_dead(_load()) if _file().exists() else _Table(recent=ranges.singles(_checkpointed_pids()))
+            table = _without_dead(_load()) if _file().exists() else _Table(recent=_checkpointed_pids())
             yield table, _own_key()
             new = _file().with_suffix(".new")
             new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent}))

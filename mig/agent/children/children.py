@@ -58,7 +58,7 @@ class Children:
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
         self._deputies = ChildDeputies(self, guest.tasks)
         self.signal_clock = self._deputies.clock
-        self._reservations = Reservations(self.report_and_warn)
+        self.reservations = Reservations(self.report_and_warn)
         self._epoch = 0
         """The epoch of the latest scan."""
         self._scanning_epochs: set[int] = set()
@@ -159,7 +159,7 @@ class Children:
         if not self._epoch and self._guest.life.epoch:  # no scan has come yet
             pids.update(self._guest.facts.tree)
         try:
-            await self._reservations.store(pids - {self._guest.pid})
+            await self.reservations.store(pids - {self._guest.pid})
         except OSError as e:
             self.report(f"the PIDs of its children cannot be reserved at home: {e}")
 
@@ -182,22 +182,22 @@ class Children:
 
     async def release(self) -> None:
         """Release all PIDs, once the guest is gone. Raises ``OSError``."""
-        self._reservations.release(lambda _: True)
-        await self._reservations.store(())
+        self.reservations.release(lambda _: True)
+        await self.reservations.store(())
         registry.take_overrun()
 
     # -- keepers ---------------------------------------------------------------------------------------------------------------
 
     def reserve_ahead(self) -> None:
         """Reserve the first cell's PID range in the background, while its host is reading the request."""
-        self._guest.tasks.spawn(self._reservations.allocate_ahead(1, AskPids.first_of(self._guest.facts, registry.pid_max())))
+        self._guest.tasks.spawn(self.reservations.allocate_ahead(1, AskPids.first_of(self._guest.facts, registry.pid_max())))
 
     async def answer(self, k: KeeperLink, m: wire.Map) -> bool:
         """Handle the message if it is about children, and return whether it was."""
         match read(m, *children.FROM_KEEPER):
             case AskPids() as question:
                 self._scanning_epochs.add(k.epoch)
-                await k.send(await self._reservations.allocate(k.epoch, question))
+                await k.send(await self.reservations.allocate(k.epoch, question))
             case Processes() as scan:
                 if k.epoch == self._guest.life.epoch and not self._is_closed:
                     k.stops.note_scan(scan.serial)
@@ -233,7 +233,7 @@ class Children:
                 self._guest.publish()
         deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
         self.on_scan(deputies.processes)
-        self._reservations.advance(epoch, scan.first, scan.highest)
+        self.reservations.advance(epoch, scan.first, scan.highest)
         if scan.overrun:
             self.report_and_warn(
                 "it has started processes faster than its PID range was renewed, so some may have had the PID of another process; "
@@ -245,7 +245,7 @@ class Children:
         """The guest runs in the cell of ``epoch``. A keeper of an older version knows no child deputies, so there they end."""
         if epoch not in self._scanning_epochs:
             self._epoch, self._deputies.processes = epoch, {}
-            self._reservations.release(lambda e: e < epoch)
+            self.reservations.release(lambda e: e < epoch)
             self.report_and_warn(
                 f"{self._guest.row.where} runs an older version, which kills the processes that outlive the first one, gives children "
                 "PIDs that may be in use, and hides the exit of its parent; update it"
@@ -296,7 +296,7 @@ class Children:
         """Release the range of a cell whose move was aborted. That of a cell that has run is released by the next cell's first scan."""
         if epoch > self._guest.life.epoch:
             self._scanning_epochs.discard(epoch)
-            self._reservations.release(lambda e: e == epoch)
+            self.reservations.release(lambda e: e == epoch)
             self.wake()
 
     def wake(self) -> None:

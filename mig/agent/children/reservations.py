@@ -30,7 +30,10 @@ class Reservations:
         self._highest: dict[int, int] = {}
         """The highest PID that is known to be allocated in a range, by its first PID."""
         self._used: list[PidRange] = []
+        self._past: list[PidRange] = []
+        """What the job has used of its released ranges, also under earlier agents, oldest first."""
         self._stored: list[PidRange] = []
+        self._most_past = registry.pid_max() // 4
         self._lock = asyncio.Lock()
         self._is_steering = False
         self._ahead: tuple[int, AskPids, Pids] | None = None
@@ -53,7 +56,7 @@ class Reservations:
                 return Pids(why_not="its cell has enough ranges")
             avoid = [PidRange(p, p + _ROOM_TO_FORK) for p in m.avoid]
             try:
-                found = await asyncio.to_thread(registry.allocate, m.limit, avoid, busy=held > 0)
+                found = await asyncio.to_thread(registry.allocate, m.limit, avoid, busy=held > 0, used=self._past)
                 if found is not None:
                     self._ranges[found] = epoch
                     self._stored.append(found)
@@ -90,6 +93,18 @@ class Reservations:
     def _release(self, r: PidRange) -> None:
         del self._ranges[r]
         self._used.append(PidRange(r.first, max(r.first, min(r.last, self._highest.pop(r.first, r.first) + _UNREPORTED))))
+        self._remember(self._used[-1:])
+
+    def _remember(self, used: Iterable[PidRange]) -> None:
+        self._past = ranges.newest([*self._past, *used], self._most_past)
+
+    def history(self) -> list[list[int]]:
+        """Return the ranges from which the job has taken PIDs, for a checkpoint."""
+        return [list(r) for r in (*self._past, *self._ranges)]
+
+    def resume(self, history: list[list[int]]) -> None:
+        """Avoid the PIDs of a checkpoint's :meth:`history`, because the job may have files that are named after them."""
+        self._remember(ranges.parse(history))
 
     async def store(self, pids: Iterable[int]) -> None:
         """Bring the registry up to date; ``pids`` are the single PIDs to hold. Raises ``OSError``."""

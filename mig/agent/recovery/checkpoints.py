@@ -60,6 +60,7 @@ class Checkpoints:
         self._guest, self._keepers, self._resources, self._requests = guest, keepers, resources, requests
         self.warnings: Callable[[], tuple[list[str], bool]] = lambda: ([], False)
         """Returns what a checkpoint keeps as its ``warnings`` and ``unreliable``."""
+        self.pid_ranges: Callable[[], list[list[int]]] = list
         self.kept = CheckpointDir.of(guest.who)
         self.every, self.strict = 0.0, False
         self.files = JobFiles(self.kept, resources)
@@ -257,6 +258,7 @@ class Checkpoints:
             if arrival is not None:
                 arrival.manifest = await self.files.manifest()
                 arrival.warnings, arrival.unreliable = self.warnings()
+                arrival.pid_ranges = self.pid_ranges()
                 arrival.frozen_at = arrival.now()
         except (MigError, OSError, EOFError) as e:  # the keeper resumes the guest when no answer comes
             if marked is self._marked:

@@ -70,6 +70,7 @@ class Supervisor:
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._requests, self._checkpoints, self._signals, self._exit_report = requests, checkpoints, signals, exit_report
         checkpoints.warnings = lambda: (exit_report.lines, exit_report.unreliable)
+        checkpoints.pid_ranges = children.reservations.history
         self._guard = GuardLink(lambda: checkpoints.kept, guest.event, checkpoints.on_replicated, lambda: guest.post(lc.GuardTookOver()))
         self._leases = LeaseServer(guest, keepers, self._guard, resources.conflicts)
         self.cut_off: list[int] | None = None
@@ -439,6 +440,7 @@ class Supervisor:
         g.resume_as(f := state.facts)
         title = "\0".join([f.comm, *kept.about().command])[:MAX_TITLE]
         self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
+        self._children.reservations.resume(state.pid_ranges)
         g.update(uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
         async def store() -> None:

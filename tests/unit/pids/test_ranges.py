@@ -63,3 +63,19 @@ def test_home_never_reaches_a_reserved_pid_in_three_laps(seed: int) -> None:
             steps.append(PidRange(FIRST_PID, FIRST_PID + cursor + forks - PID_MAX))
         assert not any(max(s.first, r.first) <= min(s.last, r.last) for s in steps for r in held)
         cursor = steps[-1].last
+
+
+def test_the_seed_shifts_a_range_by_up_to_an_eighth():
+    firsts = {ranges.choose(64, PID_MAX, 1000, [], [], seed).first - 1000 for seed in range(0, PID_MAX, 64)}
+    assert firsts == set(range(PID_MAX * 3 // 8, PID_MAX * 5 // 8, 64))
+
+
+@pytest.mark.parametrize(("most", "kept"), [(9, 0), (10, 1), (29, 2), (99, 3)])
+def test_the_oldest_ranges_are_forgotten_first(most, kept):
+    used = [PidRange(first, first + 9) for first in (900, 400, 700)]
+    assert ranges.newest(used, most) == used[3 - kept :]
+
+
+def test_invalid_stored_ranges_are_dropped():
+    assert ranges.parse([[5, 9], [9, 5], [-1, 2], [1], "ab", None, [1.5, 2]]) == [PidRange(5, 9)]
+    assert ranges.parse(7) == []
