@@ -150,3 +150,12 @@ def test_it_has_the_terminal_and_job_control(lab: Any) -> None:
     shell.c.sendcontrol("c")
     shell.prompt()
     assert shell.status() == 130
+
+
+def test_a_job_moves_with_the_child_of_a_process_substitution(lab: Any) -> None:
+    job = "sh -c 'echo one; until test -e go; do sleep 0.1; done; echo two'"
+    pid = lab.spawn("n1", ["bash", "-c", f"exec mosrun -N n2 {job} > >(tr a-z A-Z >out)"], uid=USER, cwd=AT)
+    (move,) = lab.wait_for(lambda: lab.events("n1", kind="move", pid=pid), "the event of the start")
+    lab.run("n1", f"touch {AT}/go", check=True)
+    assert move["outcome"] == "arrived", move
+    lab.wait_for(lambda: lab.path("n1", f"{AT}/out").read_text() == "ONE\nTWO\n", "the child has written the output")

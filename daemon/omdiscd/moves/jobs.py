@@ -15,7 +15,7 @@ from typing import Any
 from mig import paths, timeouts
 from mig.deputy.link import MAX_PACKET, exit_packet
 from mig.errors import CannotMove, MigError, OutcomeUnknown
-from mig.kernel import hierarchies
+from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.migration import starter
 from mig.model import GuestState, NodeInfo
@@ -203,13 +203,18 @@ class Jobs:
 
         try:
             await _expect(reader, b"H", timeouts.EXEC())
+            frozen = "" if procfs.children(job.pid) else str(group.path)
+            if not frozen:  # its children, as of `> >(tee log)`, are running programs, so the tree needs an ordinary move
+                given = True
+                writer.write_eof()
+                await reader.read()  # until the holder has released it
 
             async def taken_over(step: str, text: str) -> None:
                 if step != STARTING:
                     hand_over()
 
             subject = self.mover.subject(job.pid)
-            await self.mover.move(subject, to, reason=_CHOSEN, frozen=str(group.path), progress=taken_over)
+            await self.mover.move(subject, to, reason=_CHOSEN, frozen=frozen, progress=taken_over)
             hand_over()
             log.info("job %d (%s) started on %s", job.pid, subject.comm, to.name)
         except OutcomeUnknown as e:
