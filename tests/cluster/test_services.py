@@ -241,8 +241,9 @@ def test_a_write_to_a_service_that_reads_no_more_fails_or_is_reported(lab: Any, 
         with pytest.raises(AssertionError, match="BrokenPipeError"):
             guest.ask("c.recv(9), c.send(b'more')")
         assert not lab.events("n1", kind="connection", pid=guest.pid)
-        guest.do(CONNECT.format(kind="STREAM", name="deaf"))
-        service.do("c, _ = s.accept(); c.shutdown(socket.SHUT_RD)")
+        guest.do(CONNECT.format(kind="STREAM", name="deaf") + "; c.send(b'x')")
+        # Home finds a shutdown that precedes the proxy's setup, and then no write is lost.
+        service.do("c, _ = s.accept(); c.recv(1); c.shutdown(socket.SHUT_RD)")
         with pytest.raises(AssertionError, match="BrokenPipeError"):
             guest.do("while True: c.send(b'lost'); time.sleep(0.01)")
         service.do("c.send(b'answer')")
