@@ -17,7 +17,7 @@ from tests.support.kernel.request_counts import ANSWERED
 LIMIT, FILES = 4 << 20, 20
 _DISK, _USER, _GROUP = Path("/run/quota"), 0, 1
 _QUOTACTL_FD, _Q_SETQUOTA, _QIF_LIMITS = 443, 0x800008, 5
-_WITHOUT_RECALL = "from mig.kernel import openers; openers.Openers.watch.__defaults__ = (openers.FAN_CLOSE,)\n"
+_WITHOUT_RECALL = "from mig.kernel import openers; openers.Openers.watch_open.__defaults__ = (openers.FAN_CLOSE,)\n"
 """A change with which files are delegated although this kernel has no permission events.  Nobody else opens them here."""
 _FILL = """
 def fill(size):
