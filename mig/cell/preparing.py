@@ -36,7 +36,7 @@ from mig.criu.validate import Agreement, warm_up
 from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import ioctls
-from mig.homefs.client import mount
+from mig.homefs.client import local_copies, mount
 from mig.homefs.protocol import MOUNT_ID_SIZE
 from mig.kernel import as_owner, libc
 from mig.kernel.cgroup_limits import Limits
@@ -144,6 +144,7 @@ class PreparingKeeper(KeeperBase):
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
             self.host_cgroups = HostCgroups(self.prepared.cell, self.request.limits or Limits())
+            local_copies.enable()
         if files is not None:
             self._served = ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, self.prepared.cell.init_pid)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)

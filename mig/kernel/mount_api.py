@@ -10,6 +10,7 @@ from mig.kernel import libc
 
 _NR_STATX, _NR_OPEN_TREE, _NR_MOVE_MOUNT, _NR_MOUNT_SETATTR = 332, 428, 429, 442
 _AT_EMPTY_PATH, _AT_RECURSIVE, _OPEN_TREE_CLONE = 0x1000, 0x8000, 1
+_MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NODEV = 1, 4
 _BOTH_BY_DESCRIPTOR = 0x44
 _STATX_MNT_ID = 0x1000
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -31,8 +32,17 @@ def place(path: str) -> tuple[int, int]:
 
 def clone(fd: int) -> int:
     """Return a detached copy of the file ``fd`` of our mount namespace, with the mounts below it. Nothing propagates back from the copy."""
-    tree = _call("open_tree", _NR_OPEN_TREE, fd, b"", _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH | _AT_RECURSIVE)
-    attributes = struct.pack("=4Q", 0, 0, libc.MS_SLAVE, 0)
+    return _clone(fd, _AT_RECURSIVE, 0, libc.MS_SLAVE)
+
+
+def clone_read_only(fd: int) -> int:
+    """Return a detached, read-only copy of the directory ``fd``, without devices and the mounts below it. ``..`` does not leave it."""
+    return _clone(fd, 0, _MOUNT_ATTR_RDONLY | _MOUNT_ATTR_NODEV, libc.MS_PRIVATE)
+
+
+def _clone(fd: int, flags: int, restrictions: int, propagation: int) -> int:
+    tree = _call("open_tree", _NR_OPEN_TREE, fd, b"", _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH | flags)
+    attributes = struct.pack("=4Q", restrictions, 0, propagation, 0)
     try:
         _call("mount_setattr", _NR_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, attributes, ctypes.c_size_t(len(attributes)))
     except OSError:

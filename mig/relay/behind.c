@@ -305,9 +305,12 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);
 	if (in.opcode == FUSE_RELEASE)
-		sequential_reads_close(in.nodeid, b.handle);
-	if (in.opcode == FUSE_READ && sequential_reads_answer(c, &in, &b.read, message))
-		return 0;
+		sequential_reads_close(in.nodeid, b.handle), local_copies_close(in.nodeid, b.handle);
+	if (in.opcode == FUSE_READ) {
+		if (local_copies_answer(c, &in, &b.read) || sequential_reads_answer(c, &in, &b.read, message))
+			return 0;
+		local_copies_ask(mount, &in, &b.read, message);
+	}
 	ssize_t unqueued = in.opcode == FUSE_WRITE ? defer_write(c, &in, &b.write, message) : answer(c, &in, &b, message) ? 0 : -1;
 	int is_answered = unqueued >= 0;
 	if (!is_answered || in.opcode == FUSE_RELEASE)
@@ -368,6 +371,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	struct fuse_out_header out;
 	if (!behind_has(c))
 		return cache_reply(c, message, n);
+	n = local_copies_reply(message, n);
 	memcpy(&out, message, sizeof out);
 	int is_delegated = out.unique & DELEGATED && !out.error, has_attributes = out.unique & HAS_ATTRIBUTES && !out.error;
 	epoch += !!(out.unique & DROP_ALL);

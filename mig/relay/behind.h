@@ -96,6 +96,12 @@ int sequential_reads_are_in_flight(void);
 void sequential_reads_close(uint64_t node, uint64_t handle);
 void sequential_reads_stop(void); /* the mount has ended */
 
+/* local_copies.c */
+int local_copies_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r); /* 0: home must */
+void local_copies_ask(const struct cache *k, const struct fuse_in_header *in, const struct fuse_read_in *r, unsigned char *message); /* for digests */
+size_t local_copies_reply(unsigned char *message, size_t n); /* take them from any reply; returns its remaining length */
+void local_copies_close(uint64_t node, uint64_t handle);
+
 /* record_locks.c */
 int locks_request(const struct delegation *wanted, const struct fuse_lk_in *lock, uint64_t unique); /* whether to ask for the delegation */
 int locks_reply(uint64_t unique, int is_delegated);            /* whether that request has asked for it */

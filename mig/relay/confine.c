@@ -1,11 +1,12 @@
 /* confine: the relay gives up all privileges before it reads from the network.
  *
  * It runs under an id that no account has, so that no unprivileged process may signal or trace it, without groups and capabilities.  A seccomp
- * filter leaves it the descriptors that its owner sends, new TCP connections (reconnect.c) and threads (pipe_thread.c): it opens no
- * file and starts no process.
+ * filter leaves it the descriptors that its owner sends, new TCP connections (reconnect.c) and threads (pipe_thread.c). It starts no
+ * process. Its root directory has no files, so it can open only those of the mounts that its owner sends (local_copies.c), for reading.
  */
 #include "relay.h"
 #include <errno.h>
+#include <fcntl.h>
 #include <grp.h>
 #include <linux/audit.h>
 #include <linux/capability.h>
@@ -19,6 +20,15 @@
 
 /* Above the default ranges of useradd, subordinate ids, SSSD and systemd.  The second is for a user namespace that maps only 16 bits. */
 enum { RELAY_ID = 2147000723, SMALL_RELAY_ID = 65529 };
+
+/* Change to a root that only describes our own descriptors, and to which nobody can add a file. */
+static int leave_file_system(void)
+{
+#ifdef __SANITIZE_ADDRESS__
+	return 0; /* the sanitizers need /proc */
+#endif
+	return !chroot("/proc/self/fdinfo") && !chdir("/");
+}
 
 static int drop_root(void)
 {
@@ -51,12 +61,12 @@ static int drop_capabilities(void)
 /* The flags of pthread_create. */
 enum { THREAD = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM | CLONE_SETTLS | CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID };
 
-static int filter_system_calls(void)
+static int filter_system_calls(int may_open)
 {
 #ifdef __SANITIZE_ADDRESS__
 	return 1; /* the sanitizers open files and start a thread to report */
 #endif
-	static struct sock_filter rules[] = {
+	struct sock_filter rules[] = {
 		LOAD(arch), IS(AUDIT_ARCH_X86_64, 1, 0), FAIL, LOAD(nr),
 		ALLOW(read), ALLOW(readv), ALLOW(write), ALLOW(writev), ALLOW(pread64), ALLOW(close), ALLOW(fcntl),
 		ALLOW(sendto), ALLOW(sendmsg), ALLOW(sendmmsg), ALLOW(recvfrom), ALLOW(recvmsg), ALLOW(recvmmsg),
@@ -67,6 +77,7 @@ static int filter_system_calls(void)
 		ALLOW(rt_sigprocmask), ALLOW(rt_sigreturn), ALLOW(restart_syscall), ALLOW(exit), ALLOW(exit_group),
 		ALLOW(eventfd2), ALLOW(close_range), ALLOW(mprotect), ALLOW(set_robust_list), ALLOW(rseq), ALLOW(pipe2), ALLOW(tee), /* for pipe_thread.c */
 		IS(SYS_ioctl, 0, 4), LOAD(args[1]), IS(FIONREAD, 1, 0), FAIL, PASS,
+		IS(SYS_openat, 0, 4), LOAD(args[2]), IS(PERMITTED_OPEN, may_open, 0), FAIL, PASS,
 		IS(SYS_clone3, 0, 1), ABSENT, /* a filter cannot see its flags; glibc falls back to clone */
 		IS(SYS_clone, 0, 4), LOAD(args[0]), IS(THREAD, 1, 0), FAIL, PASS,
 		IS(SYS_socket, 1, 0), FAIL,
@@ -81,6 +92,7 @@ static int filter_system_calls(void)
 
 int confine(void)
 {
+	int has_no_files = leave_file_system();
 	return (geteuid() || drop_root()) && drop_capabilities() && !prctl(PR_SET_DUMPABLE, 0) && !prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) &&
-	       filter_system_calls();
+	       filter_system_calls(has_no_files);
 }

@@ -19,6 +19,7 @@
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
+ *   'Y'       The descriptors are detached mounts of the host's /usr and, optionally, /opt (local_copies.c).
  *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
  *   'U', 'K'  Exempt the connection with that number from release_order.c, or close the descriptor when output would pass that.
  *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
@@ -324,6 +325,10 @@ static int handle_command(void)
 		while (given < 3) /* EMFILE */
 			fds[given++] = -1;
 		offload_start(find_conn(order.number), &got.offload, fds);
+		return 1;
+	}
+	if (order.what == 'Y') {
+		local_copies_start(fds, given);
 		return 1;
 	}
 	if (order.what == 'E') {

@@ -280,7 +280,11 @@ int watchdog_is_armed(void);
 void watchdog_check(void); /* fire if the owner is dead; call this every few seconds */
 void watchdog_fire(void);  /* wait briefly for the owner's exit, and abort its mount */
 
+/* local_copies.c */
+void local_copies_start(const int *fds, int n); /* takes the mounts of /usr and /opt */
+
 /* confine.c */
+#define PERMITTED_OPEN (O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC) /* the only flags that openat accepts afterwards */
 int confine(void); /* 0: some privilege could not be dropped; see errno */
 
 /* busy_poll.c */

@@ -21,7 +21,7 @@ CLIENT, LASTING, SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b
 _TUN, _QUEUE, _PAUSE, _RESUME, _COUNT = b"T", b"N", b"P", b"R", b"Q"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
-_IGNORE_RELEASES, _RELEASED = b"U", b"K"
+_IGNORE_RELEASES, _RELEASED, _LOCAL_COPIES = b"U", b"K", b"Y"
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
 _PACKETS = struct.Struct("=QcBHHxx")
@@ -204,6 +204,12 @@ def start_write_behind() -> None:
     """Enable write-behind (``behind.c``) for our relay's mount, before its first lock. All output of its users must pass that relay."""
     with _lock:
         _running().control.send(_ORDER.pack(0, _WRITE_BEHIND))
+
+
+def use_local_copies(trees: list[int]) -> None:
+    """Let our relay read from these detached mounts (:mod:`mig.homefs.client.local_copies`). The caller may close them."""
+    with _lock:
+        socket.send_fds(_running().control, [_ORDER.pack(0, _LOCAL_COPIES)], trees)  # atomic: a packet
 
 
 def order_output(tickets: int, pipes: int, dirty: int, *, is_root: bool) -> None:

@@ -16,7 +16,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 * The names of a small directory may come with its open (:mod:`.early_readdir`).  They are revoked like its attributes.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
-* So are the parts of a large file that the relay reads ahead (``mig/relay/sequential_reads.c``).
+* So are the parts of a large file that the relay reads ahead (``mig/relay/sequential_reads.c``), and its :mod:`.digests`.
 
 A job's checkpoints need the first open of each file after each mark.  The keeper opens a directory before each dump, while the guest is
 frozen, and the reply to that empties the relay's cache.
@@ -34,6 +34,7 @@ from functools import partial
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.coherence import digests
 from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.early_readdir import EarlyReaddirLayer
@@ -121,7 +122,8 @@ class HostCacheLayer:
         xattrs = XattrLayer(self._o, self._track_access, lambda: self._policy.opens)
         early = EarlyReaddirLayer(self._o, xattrs.note_listed, lambda: self._policy.opens and not self._hides())
         table = early.wrap(self._directories.wrap(xattrs.wrap(LostNameLayer(self._o.nodes).wrap(table))))
-        return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
+        table = self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
+        return digests.wrap(self._o, lambda key: self._policy.opens and self._sharing.untouched(key), table)
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = inner(r)

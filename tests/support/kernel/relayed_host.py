@@ -37,6 +37,10 @@ _SERVANT = f"""
         except OSError as e: return errno.errorcode[e.errno]
     while (line := sys.stdin.readline()) != "\\n": say(json.dumps(eval(line, globals())))
 """
+_LOCAL_COPIES = """
+from mig.kernel import mount_api
+mount.relay_control.use_local_copies([mount_api.clone_read_only(os.open(path, os.O_PATH)) for path in ("/usr", {!r})])
+"""
 _DIAL = "mount_id=mount_id, dial=lambda a, p: __import__('mig.trust.links').trust.links.dial(1, a, p, lasting=True)"
 
 
@@ -47,6 +51,8 @@ class RelayedHost(Host):
         code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
         if home.writes_behind:
             code = code.replace("print(", "mount.relay_control.start_write_behind(); print(")
+        if home.hosts_opt.exists():
+            code = code.replace("print(", _LOCAL_COPIES.format(str(home.hosts_opt)) + "print(")
         super().__init__(home, os.urandom(16).hex(), checked=False, code=code)
 
 
@@ -55,6 +61,8 @@ class RelayedHome(CountingHome):
 
     def __init__(self, scratch: Path, change: str = "", *, has_barrier: bool = True, writes_behind: bool = False) -> None:
         self.writes_behind = writes_behind
+        self.hosts_opt = scratch / "opt"
+        """If this directory exists, it is the hosts' own /opt."""
         self.trust = _TRUST.format(str(scratch / "trust"))
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(barrier := f"\0mig-test-{os.urandom(8).hex()}")
