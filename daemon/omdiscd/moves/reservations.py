@@ -16,6 +16,10 @@ ARRIVAL = 60.0
 """Seconds after which an announced guest that is still not running stops counting."""
 SETTLED = 2.5
 """Sampling intervals after which load samples fully reflect a new guest."""
+WARM_UP = 8.0
+"""Further seconds for which a started job counts in full unless it is idle. It waits for home while it loads its program, and would
+otherwise attract more jobs that do the same."""
+_IDLE = 0.05  # runnable threads
 
 
 @record()
@@ -23,7 +27,7 @@ class Reservation:
     """Capacity reserved for one process: ``k`` runnable threads and ``mem`` bytes, until monotonic time ``until``.
 
     ``start`` marks a job that has not begun and transfers very little. ``pid`` is set once the process runs here. ``is_foreign``
-    marks an arrival whose home is another node.
+    marks an arrival whose home is another node. ``is_sampled``: it is in its :data:`WARM_UP`.
     """
 
     until: float
@@ -32,6 +36,7 @@ class Reservation:
     start: bool = False
     pid: int = 0
     is_foreign: bool = False
+    is_sampled: bool = False
 
 
 @record()
@@ -67,6 +72,8 @@ class Reservations:
         for keeper, p in list(self.arriving.items()):
             if not p.pid and (pid := running.get(keeper)):
                 p.pid, p.until = pid, now + SETTLED * self.sample_s
+            if p.pid and p.start and p.until <= now and not p.is_sampled:
+                p.is_sampled, p.until = True, p.until + WARM_UP
             if p.until <= now or not (alive(keeper) or keeper in running):
                 del self.arriving[keeper]
 
@@ -80,7 +87,7 @@ class Reservations:
         for p in self.arriving.values():
             if not p.pid:
                 k, mem = k + p.k, mem + p.mem
-            elif (sampled := runnable(p.pid)) is not None:
+            elif (sampled := runnable(p.pid)) is not None and not (p.is_sampled and sampled < _IDLE):
                 k += max(0.0, p.k - sampled)
         return k, mem
 

@@ -178,6 +178,18 @@ def test_a_guest_counts_until_samples_have_seen_it() -> None:
     assert places.hidden(unseen) == (0.0, 0), "what samples show now is the truth"
 
 
+def test_a_job_that_loads_its_program_counts_in_full():
+    places = Reservations(sample_s=1.0)
+    places.hold(0.0, "1-100", 1.0, MB, start=True)
+    places.come(0.1, 7, "1-100", MB)
+    for now in (0.5, 5.0):
+        places.tidy(now, {7: 4711}, lambda keeper: True)
+    assert places.hidden(lambda pid: 0.25) == (0.75, 0)
+    assert places.hidden(lambda pid: 0.0) == (0.0, 0), "it sleeps"
+    places.tidy(11.1, {7: 4711}, lambda keeper: True)
+    assert places.hidden(lambda pid: 0.25) == (0.0, 0)
+
+
 def test_what_is_on_its_way_is_forgotten_when_its_keeper_ends() -> None:
     places = Reservations()
     places.come(0.0, 7, "1-100", 10 * MB)
