@@ -20,11 +20,11 @@
 
 /* These are also in mig/homefs/coherence/digests.py. */
 #define HAS_DIGESTS (1ULL << 53) /* in the unique number of a reply */
-enum { BLOCK = 32 << 10, BLOCKS = 32, SPAN = BLOCKS * BLOCK, TAG = 16 };
+enum { BLOCK = 32 << 10, BLOCKS = 64, SPAN = BLOCKS * BLOCK, TAG = 16 };
 static const char tops[][sizeof "/usr/"] = {"/usr/", "/opt/"};
 
 enum { TOPS = sizeof tops / sizeof *tops, COPIES = 128, LARGEST_READ = 512 << 10 };
-enum { FIRST_CREDIT = 2, WINDOW_COST = 4, MOST_CREDIT = 64 }; /* in READs: home must not read all of a large file for a few faults */
+enum { FIRST_CREDIT = 3, WINDOW_COST = 5, MOST_CREDIT = 64 }; /* in READs: home must not read all of a large file for a few faults */
 enum { UNOPENED = -1, UNUSABLE = -2 };
 
 /* The end of a reply. The path precedes it. */

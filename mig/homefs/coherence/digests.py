@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 HAS_DIGESTS = 1 << 53
 """The mark of a reply that ends with the file's path and a ``_TRAILER``."""
-BLOCK, BLOCKS = 32 << 10, 32
+BLOCK, BLOCKS = 32 << 10, 64
 """The bytes that one digest covers, and the digests in one reply."""
 _TAG = 16
 _TRAILER = Struct(f"={BLOCKS * _TAG}sII")  # the digests, the size of the file, the length of the path
