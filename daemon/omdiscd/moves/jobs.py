@@ -207,7 +207,10 @@ class Jobs:
             if not frozen:  # its children, as of `> >(tee log)`, are running programs, so the tree needs an ordinary move
                 given = True
                 writer.write_eof()
-                await reader.read()  # until the holder has released it
+                try:
+                    await wait_for(reader.read(), timeouts.HOLDER())
+                except TimeoutError:
+                    raise CannotMove("the helper that held the job at its start did not release it; it stays at home") from None
 
             async def taken_over(step: str, text: str) -> None:
                 if step != STARTING:
