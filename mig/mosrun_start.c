@@ -21,7 +21,7 @@
 #define GET_MDWE 66 /* PR_GET_MDWE */
 #define CONDOR_MARK "_CONDOR_ANCESTOR_"
 #define MOST_MARKS 32
-enum { COMMIT = 'C', ROLLBACK = 'U', DEPUTY = 'D', RUNS_HERE = 'R' };
+enum { COMMIT = 'C', ROLLBACK = 'U', DEPUTY = 'D', FAILED = 'X', RUNS_HERE = 'R' };
 
 static int our_end;
 static char header[257]; /* what the kernel reads of a program */
@@ -154,7 +154,7 @@ static int next_order(int *fd)
 	return order;
 }
 
-void await_start(int offer, const char *program, char **argv)
+int await_start(int offer, const char *program, char **argv)
 {
 	int order, binary = -1, is_committed = 0;
 
@@ -165,11 +165,12 @@ void await_start(int offer, const char *program, char **argv)
 	if (!is_committed) {
 		send(our_end, &(char){RUNS_HERE}, 1, MSG_DONTWAIT | MSG_NOSIGNAL); /* nobody may be listening */
 		set_mask(blocked);
-		return;
+		return order == FAILED;
 	}
 	if (order == DEPUTY)
 		become_deputy(binary, program, argv);
 	fprintf(stderr, "mosrun: process %d is lost during its start on another node, where it may have begun to run: %s; "
 		"check what it has written, and run it again\n", getpid(), order == DEPUTY ? strerror(errno) : "its home agent has died");
 	raise(SIGKILL);
+	_exit(128 + SIGKILL); /* a namespace's process 1 ignores its own signal */
 }

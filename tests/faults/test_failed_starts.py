@@ -39,6 +39,16 @@ def test_a_start_that_the_host_has_not_accepted_runs_at_home(lab: Any, faults: F
     assert outcome(lab) == (37, "home\n")
     assert faults.hit(*fault[:2])
     lab.wait_for(lambda: lab.events(HOME, kind="job", pid=job, outcome="starts at home"), "the event")
+    assert file_text(lab, f"{AT}/errors") == ""
+
+
+@pytest.mark.thorough
+def test_a_user_at_a_terminal_is_told_that_the_job_runs_at_home(lab, faults):
+    faults.set("n2", "before_prepare", "fail")
+    job = "import pty; pty.spawn(['sh', '-c', 'mosrun -N n2 echo done; exit'])"
+    told, output = lab.run(HOME, ["/usr/bin/python3", "-c", job], 1000, check=True).stdout.splitlines()
+    assert "could not start on another node, and runs here" in told and output == "done"
+    nothing_left(lab)
 
 
 @pytest.mark.thorough
