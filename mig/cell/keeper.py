@@ -23,6 +23,7 @@ from mig.cell import agent_link, checkpoint, lease, wall_clock
 from mig.cell.children.floods import FloodFilter
 from mig.cell.host_source import HostSource
 from mig.cell.inspection import look
+from mig.cell.kept_cgroup import KeptCgroup
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.running import RunningKeeper
 from mig.cell.split.splitter import Splitter
@@ -371,8 +372,10 @@ class Keeper(RunningKeeper):
         await source.close()
 
 
-def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Standby) -> tuple[str, mount.FuseMount | None]:
-    """Be the keeper of one guest. Return the key of the guests that may follow, and the mount for them. Raises :class:`MigError`."""
+def _serve(
+    given: dict[str, str], parked: mount.FuseMount | None, kept: KeptCgroup | None, standby: Standby
+) -> tuple[str, mount.FuseMount | None, KeptCgroup | None]:
+    """Be the keeper of one guest. Return the key of the guests that may follow, and their mount and cgroup. Raises :class:`MigError`."""
     with os.fdopen(int(given["--request"]), "rb") as f:
         f.seek(0)
         request = KeepersRequest.from_map(wire.loads(f.read()))
@@ -385,10 +388,10 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Stand
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     if request.store:
         eventloop.run(StoredKeeper(conn, request, node).serve())
-        return "", None
+        return "", None, None
     keeper = Keeper(conn, request, node)
     try:
-        keeper.prepare(parked)
+        keeper.prepare(parked, kept)
     except Exception as e:
         log.exception("the cell could not be prepared")
         error = e if isinstance(e, MigError) else failure("it could not prepare a cell", e)
@@ -405,7 +408,7 @@ def _serve(given: dict[str, str], parked: mount.FuseMount | None, standby: Stand
         keeper.network.destroy()  # first: the agent keeps only the connections that come after the deputy's exit
         agent_link.connect_ahead(keeper.home, request, 1 + len(request.facts.externals))
         cells.make_spare(request.network)
-    return keeper_key(request, keeper.mount_id), keeper.parked
+    return keeper_key(request, keeper.mount_id), keeper.parked, keeper.kept
 
 
 def main() -> None:
@@ -418,16 +421,18 @@ def main() -> None:
     priority.ordinary()
     paths.make_run_dirs()
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    standby, parked = Standby(given, "--conn", "--request"), None
+    standby, parked, kept = Standby(given, "--conn", "--request"), None, None
     if standby.is_offered:
         tracepoints.keep_registered()
     while given is not None:
-        key, parked = _serve(given, parked, standby)
+        key, parked, kept = _serve(given, parked, kept, standby)
         if parked is None:
             return
         links.retain(parked.links)
-        fds = parked.descriptors() | links.descriptors() | tracepoints.anchors() | cells.spare_descriptors()
+        fds = parked.descriptors() | links.descriptors() | tracepoints.descriptors() | cells.spare_descriptors()
         given = standby.wait(key, fds=fds, children=(relay_control.pid(),), threads=("notifications",), until=[parked.down])
+    if kept is not None:
+        kept.remove()
     if parked is not None:
         parked.close()
 

@@ -34,9 +34,9 @@ PARK_S = 1.0
 """Seconds for which the processes of a killed cell may wait for home, before the mount is aborted instead of parked."""
 
 
-def cell_cgroup(mid: str) -> Path:
-    """Return the cgroup path of the cell for move ``mid``."""
-    return cgroup.root() / f"{paths.CELL_GROUP}{mid}"
+def cell_cgroup(name: str) -> Path:
+    """Return the cgroup path of a cell. Its ``name`` is the ID of the move that has created the group."""
+    return cgroup.root() / f"{paths.CELL_GROUP}{name}"
 
 
 class PreparedCell:
@@ -47,7 +47,7 @@ class PreparedCell:
 
     def __init__(
         self,
-        mid: str,
+        name: str,
         mode: str,
         facts: ProcessFacts,
         work: Path,
@@ -76,6 +76,8 @@ class PreparedCell:
         self.device = 0
         """The device number of the mount of home's files, or 0 if the guest uses them directly."""
         self.start_times: StartTimes | None = None
+        self.keeps_cgroup = False
+        """Whether :meth:`park` has left the cell's cgroup for the next guest."""
         self._proc = -1
         self._looked_up_at = -DENTRY_VALID_S  # monotonic: when the names of the guest's files were looked up
         self.img_fd = os.open(work / "img", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -94,7 +96,7 @@ class PreparedCell:
             given = proxies.given()
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
-            cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
+            cgroup=cell_cgroup(name), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
             placeholders=placeholders, view=view, starts=starts,
         )  # fmt: skip
         try:
@@ -175,7 +177,19 @@ class PreparedCell:
 
     def park(self) -> mount.FuseMount | None:
         """Kill the cell of a guest that has exited, and take its mount for the next guest. Return None if the mount had to be aborted."""
-        self.cell.begin_kill()
+        may_keep = self.cell.begin_vacate()
+        files = self._park_files()
+        if may_keep and files is not None:
+            try:
+                self.cell.cgroup.reset(self.cell.guest_cgroup)
+                self.keeps_cgroup = True
+            except OSError as e:
+                log.warning("the cell's cgroup cannot be kept: %s", e)
+        if not self.keeps_cgroup:
+            self.cell.cgroup.remove()
+        return files
+
+    def _park_files(self) -> mount.FuseMount | None:
         if self.files is None or not self.cell.wait_for_exit(PARK_S):
             self.end()
             return None

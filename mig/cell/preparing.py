@@ -19,6 +19,7 @@ from mig.cell.cgroups import HomeCgroups, HostCgroups
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
+from mig.cell.kept_cgroup import KeptCgroup
 from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.older_home import OlderHome
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
@@ -38,7 +39,8 @@ from mig.faults import Fault, reach
 from mig.homefs import ioctls
 from mig.homefs.client import mount
 from mig.homefs.protocol import MOUNT_ID_SIZE
-from mig.kernel import as_owner, libc
+from mig.kernel import as_owner, libc, tracepoints
+from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup_limits import Limits
 from mig.messages import cell_network, cell_setup, home, pager
 from mig.messages.migration import KeepersRequest, Taken
@@ -98,6 +100,9 @@ class PreparingKeeper(KeeperBase):
         self.relatives = CellRelatives(self.facts, request.relatives or {}, self.tell_agent, self.proxies.barrier)
         self._home_cgroups = HomeCgroups(Cgroups())
         self.host_cgroups: HostCgroups | None = None
+        self._cell_name = self.mid
+        self.kept: KeptCgroup | None = None
+        """The cgroup for the next guest, after :meth:`close`."""
 
     @property
     def prepared(self) -> PreparedCell:
@@ -114,18 +119,20 @@ class PreparingKeeper(KeeperBase):
         """The guest's processes in the cell."""
         return require(self._guest, "guest")
 
-    def prepare(self, parked: mount.FuseMount | None = None) -> None:
+    def prepare(self, parked: mount.FuseMount | None = None, kept: KeptCgroup | None = None) -> None:
         """Do all setup that is possible while the process still runs at its source. Raises :class:`MigError`.
 
-        ``parked`` is the mount of this keeper's previous guest, which has the ID that the request names.
+        ``parked`` is the mount of this keeper's previous guest, which has the ID that the request names. ``kept`` is its cgroup.
         """
         self._begin()
         if parked is None:
             libc.unshare(libc.CLONE_NEWNS)
             libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
         warm_up()
-        self._work = workdir.make(self.mid, "destination", self.facts.rss)
-        self.memory.start(self.work / "img", cell_cgroup(self.mid))
+        if kept is not None:
+            self._cell_name = kept.take()
+        self._work = workdir.make(self._cell_name, "destination", self.facts.rss)
+        self.memory.start(self.work / "img", cell_cgroup(self._cell_name))
         eventloop.run(self._connect_home())
         spares.close()
         files = self._connect_files(parked) if self.mode == "remote" else None
@@ -136,9 +143,9 @@ class PreparingKeeper(KeeperBase):
         namespace = self._namespace
         with self.children.for_cell() as pids, self.relatives.for_cell() as placeholders:
             self._prepared = PreparedCell(
-                self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
+                self._cell_name, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked,
                 network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids, placeholders=placeholders,
-                view=self._view, starts=self.request.start is not None,
+                used=self.request.used, view=self._view, starts=self.request.start is not None,
             )  # fmt: skip
         self.relatives.prepare(self.prepared.cell)
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
@@ -233,7 +240,9 @@ class PreparingKeeper(KeeperBase):
             self.older_home.stderr.close()
         if self.positions is not None:
             self.positions.close()
-        self.tracers.close()
+        keeps_cgroup = self._prepared is not None and self._prepared.keeps_cgroup
+        with tracepoints.keeping() if keeps_cgroup else contextlib.nullcontext():
+            self.tracers.close()
         self.memory.close()
         self.shared.close()
         self.ipc.close()
@@ -246,4 +255,9 @@ class PreparingKeeper(KeeperBase):
             self._internal.close()
         if self._prepared is not None:
             self._prepared.close()
+        elif self._cell_name != self.mid:
+            with contextlib.suppress(OSError):  # it has a cell already, which dies with us; omdiscd then removes the group
+                CellGroup(cell_cgroup(self._cell_name)).remove(timeout=0)
         super().close()
+        if keeps_cgroup:
+            self.kept = KeptCgroup(self._cell_name)

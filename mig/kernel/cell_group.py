@@ -52,6 +52,22 @@ class CellGroup(Cgroup):
             group.remove(timeout)
         super().remove(timeout)
 
+    def reset(self, guest: Cgroup) -> None:
+        """Remove all of an empty cell's groups but its child ``guest``, and restore the settings of new groups. Raises ``OSError``."""
+        for group in (attached := self._attached()):
+            group.remove()
+        if attached:
+            os.removexattr(self.path, _ATTRIBUTE)
+        for path in set(self.subtree()) - {self.path, guest.path}:
+            Cgroup(path).remove()
+        if controllers := (self.path / "cgroup.subtree_control").read_text().split():  # their limits and charges go with them
+            self._write("cgroup.subtree_control", " ".join(f"-{name}" for name in controllers))
+        for name, value in (("cpu.idle", "0"), ("cpu.weight", "100")):
+            with contextlib.suppress(FileNotFoundError):  # no cpu controller
+                self._write(name, value)
+        guest.thaw()
+        os.utime(self.path)
+
     def _attached(self) -> list[Cgroup]:
         try:
             return [Cgroup(os.fsdecode(p)) for p in os.getxattr(self.path, _ATTRIBUTE).split(b"\0")]

@@ -1,6 +1,7 @@
 """Count or record hits of kernel tracepoints with perf_event_open(2), to learn of calls that leave no other trace. Needs root.
 
 Each event of a cgroup adds about 0.1 µs to every context switch into or out of it, so to every file request of a guest. Keep them few.
+Opening one takes some 75 µs for each CPU, so a keeper reuses them for its next guest (:func:`keeping`).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import math
 import mmap
 import os
 import re
+import select
 import struct
 import threading
 import time
@@ -38,6 +40,8 @@ _DATA_HEAD, _DATA_TAIL = 1024, 1032
 _MAX_RECORD = 128
 """Bytes that a record may have overwritten before the ring's head includes it."""
 _libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.argtypes, _libc.mmap.restype = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long], ctypes.c_void_p
+_MAP_FIXED = 0x10
 _CPUS = range(os.sysconf("SC_NPROCESSORS_CONF"))
 _anchors: dict[str, int] | None = None
 _closing: deque[int] = deque()
@@ -54,9 +58,15 @@ def keep_registered() -> None:
     _anchors = _anchors or {}
 
 
-def anchors() -> set[int]:
-    """Return the descriptors that :func:`keep_registered` holds."""
-    return set((_anchors or {}).values())
+def descriptors() -> set[int]:
+    """Return the descriptors that :func:`keep_registered` and :func:`keeping` hold."""
+    polls = (events.poll.fileno() for events in _kept.values() if events.poll is not None)
+    return {*(_anchors or {}).values(), *polls, *(fd for events in _kept.values() for fd in events.fds)}
+
+
+def cpu_count() -> int:
+    """Return how many events a counter or recorder of a cgroup needs at most."""
+    return len(_CPUS)
 
 
 def online_cpus() -> set[int]:
@@ -71,6 +81,81 @@ def online_cpus() -> set[int]:
     return found
 
 
+class _Events:
+    """The events of one counter or recorder. ``key`` describes them if they may be reused."""
+
+    def __init__(self, fds: list[int], key: object = None) -> None:
+        self.fds, self.key = fds, key
+        self.rings: list[mmap.mmap] = []
+        self.poll: select.epoll | None = None
+
+    def map(self, size: int, protection: int, *, wakes: bool) -> None:
+        for fd in self.fds:
+            self.rings.append(ring := mmap.mmap(-1, size, mmap.MAP_PRIVATE))  # given a descriptor, it would hold a duplicate
+            at = ctypes.addressof(ctypes.c_char.from_buffer(ring))
+            if _libc.mmap(at, size, protection, mmap.MAP_SHARED | _MAP_FIXED, fd, 0) != at:
+                oserror("mmap")
+        if wakes:
+            self.poll = select.epoll()
+            for fd in self.fds:
+                self.poll.register(fd, select.EPOLLIN)
+
+    def release(self) -> None:
+        if not (_is_keeping and self.key and _kept.setdefault(self.key, self) is self):
+            self.close()
+
+    def close(self) -> None:
+        if self.poll is not None:
+            self.poll.close()
+        while self.rings:
+            self.rings.pop().close()
+        close_later(self.fds)
+
+
+_kept: dict[object, _Events] = {}
+_kept_cpus: set[int] = set()
+_is_keeping = False
+
+
+@contextlib.contextmanager
+def keeping() -> Iterator[None]:
+    """Keep the events of the counters and recorders that are closed within the block, unless they are of threads or not ``reusable``."""
+    global _is_keeping
+    _is_keeping = True
+    try:
+        yield
+    finally:
+        _is_keeping = False
+
+
+@contextlib.contextmanager
+def reusing() -> Iterator[None]:
+    """Give kept events to equal counters and recorders that are made within the block, without their earlier hits. Close the rest.
+
+    None is reused if a CPU has come online since the previous such block.
+    """
+    global _kept_cpus
+    before, _kept_cpus = _kept_cpus, online_cpus()
+    if before != _kept_cpus:
+        _close_kept()
+    try:
+        yield
+    finally:
+        _close_kept()
+
+
+def _close_kept() -> None:
+    while _kept:
+        _kept.popitem()[1].close()
+
+
+def _acquire(
+    event: str, condition: str, attr: bytes, threads: Iterable[int] | None, cgroup: str, *, reusable: bool, pages: int = 0
+) -> _Events:
+    key = (attr, condition, pages, cgroup and os.stat(cgroup).st_ino) if reusable and threads is None else None
+    return _kept.pop(key, None) or _Events(_open(event, condition, attr, threads, cgroup), key)
+
+
 class Counter:
     """The number of hits of the tracepoint ``event`` ("filelock/flock_lock_inode") that match the ftrace filter ``condition``.
 
@@ -81,19 +166,21 @@ class Counter:
 
     def __init__(
         self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False,
-        inherits: bool = True,
+        inherits: bool = True, reusable: bool = True,
     ) -> None:  # fmt: skip
         attr = _attributes(event, _INHERIT * (inherits and threads is not None) | _REMOVE_ON_EXEC * until_exec)
-        self._fds = _open(event, condition, attr, threads, cgroup)
+        self._events, self._earlier = _acquire(event, condition, attr, threads, cgroup, reusable=reusable), 0
+        if self._events.key:
+            self._earlier = self.read()
 
     def read(self) -> int:
         """Return the number of hits so far, or 0 after :meth:`close`."""
-        return sum(struct.unpack("=Q", os.read(fd, 8))[0] for fd in self._fds)
+        return sum(struct.unpack("=Q", os.read(fd, 8))[0] for fd in self._events.fds) - self._earlier
 
     def close(self) -> None:
         """Stop counting. A thread closes the descriptors, because a tracepoint's last user waits for an RCU grace period. Idempotent."""
-        fds, self._fds = self._fds, []
-        close_later(fds)
+        events, self._events, self._earlier = self._events, _Events([]), 0
+        events.release()
 
 
 class Sample(NamedTuple):
@@ -115,7 +202,7 @@ class Recorder:
 
     def __init__(
         self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
-        wakes: bool = False, forks: bool = False, keeps_first: bool = False, arguments: bool = False,
+        wakes: bool = False, forks: bool = False, keeps_first: bool = False, arguments: bool = False, reusable: bool = True,
     ) -> None:  # fmt: skip
         self.pages, self._ring_bytes, self._keeps_first = pages, pages * mmap.PAGESIZE, keeps_first
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
@@ -123,25 +210,29 @@ class Recorder:
         flags = _USE_CLOCKID | _WRITE_BACKWARD * (not keeps_first) | _TASK * forks
         self._has_arguments = arguments
         attr = _attributes(event, flags, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW | _SAMPLE_REGS_USER * arguments, wakes=wakes)
-        self._fds = _open(event, condition, attr, None if thread is None else [thread], cgroup)
-        protection = mmap.PROT_READ | mmap.PROT_WRITE * keeps_first  # a buffer that is mapped read-only is overwritten
-        try:
-            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=protection) for fd in self._fds]
-        except OSError:
-            close_later(self._fds)
-            raise
-        self._taken = [0] * len(self._rings)
+        threads = None if thread is None else [thread]
+        self._events = _acquire(event, condition, attr, threads, cgroup, reusable=reusable and not keeps_first, pages=pages)
+        if self._events.poll is not None:
+            self._events.poll.poll(0)  # consumes the wake-ups for earlier hits
+        self._taken = [_written(ring) for ring in self._events.rings] or [0] * len(self._events.fds)
+        if not self._events.rings:
+            protection = mmap.PROT_READ | mmap.PROT_WRITE * keeps_first  # a buffer that is mapped read-only is overwritten
+            try:
+                self._events.map(mmap.PAGESIZE + self._ring_bytes, protection, wakes=wakes)
+            except OSError:
+                self._events.close()
+                raise
         self._held: list[Sample] = []
 
     @property
     def fds(self) -> list[int]:
         """The descriptors to poll."""
-        return list(self._fds)
+        return [] if self._events.poll is None else [self._events.poll.fileno()]
 
     @property
     def has_news(self) -> bool:
         """Whether there is a hit that :meth:`take` has not returned."""
-        return bool(self._held) or any(_written(ring) != self._taken[n] for n, ring in enumerate(self._rings))
+        return bool(self._held) or any(_written(ring) != self._taken[n] for n, ring in enumerate(self._events.rings))
 
     def take(self, *, since_ns: int = 0, until_ns: float = math.inf) -> tuple[list[Sample], bool]:
         """Return the hits since the last call, oldest first, and whether others may have been lost.
@@ -150,7 +241,7 @@ class Recorder:
         recorders can be merged in their order.
         """
         samples, is_overrun = self._held, False
-        for n, ring in enumerate(self._rings):
+        for n, ring in enumerate(self._events.rings):
             if (written := _written(ring)) != (taken := self._taken[n]):
                 data, is_cut = self._take_first(ring, taken, written) if self._keeps_first else self._take_last(ring, taken, written)
                 new, self._taken[n] = list(self._parse(data)), written
@@ -193,10 +284,8 @@ class Recorder:
     def close(self) -> None:
         """Stop recording, as :meth:`Counter.close` does."""
         self._held = []
-        while self._rings:
-            self._rings.pop().close()
-        fds, self._fds = self._fds, []
-        close_later(fds)
+        events, self._events = self._events, _Events([])
+        events.release()
 
 
 def _written(ring: mmap.mmap) -> int:

@@ -60,6 +60,8 @@ class ProcessReporter:
         """The last of home's serial numbers that has taken effect (:mod:`mig.agent.stop_reports`)."""
         self.on_root_name: Callable[[str], None] = lambda comm: None
         """Called with the root's command name at each scan."""
+        self.on_forks: Callable[[int], None] = lambda count: None
+        """Called with the number of PIDs that the cell has allocated from its range, when that has grown."""
         self._facts, self._tasks = facts, tasks
         self._link: socket.socket | None = None
         self._offered: dict[int, PidRange] = {}
@@ -148,6 +150,7 @@ class ProcessReporter:
             return
         self._cursor = Cursor.from_map(wire.unpack(packet))
         self._overrun |= self._cursor.overrun
+        self.on_forks(self._cursor.highest - self._cursor.first)
         if (new := self._offered.pop(self._cursor.first, None)) is not None:
             self.pid_range, self._ask_after = new, 0.0
         self._renew()

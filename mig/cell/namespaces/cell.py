@@ -96,7 +96,7 @@ class Cell:
         self._replies: asyncio.Queue[Message | None] = asyncio.Queue()  # None: it has ended
         self._tty_replies: asyncio.Queue[Message | None] = asyncio.Queue()
         self._events: asyncio.Queue[Event | None] = asyncio.Queue()
-        self._listening = self._doomed = False
+        self._listening = self._doomed = self._keeps_cgroup = False
         self._order = asyncio.Lock()
         self._pipes_of_home: set[int] = set()
 
@@ -329,7 +329,21 @@ class Cell:
         """
         self._doomed = True
         if self._child:
-            self.cgroup.begin_to_kill()
+            self._to_kill.begin_to_kill()
+
+    def begin_vacate(self) -> bool:
+        """Like :meth:`begin_kill`, and return whether the cgroups can serve another guest. :meth:`kill` then leaves them to the caller.
+
+        The guest's group must never get cgroup.kill for that: some kernels then kill whatever ``CLONE_INTO_CGROUP`` creates in it. A
+        restored guest's group may get it from the helpers of its pager.
+        """
+        self._keeps_cgroup = self.spec.starts and not self._doomed and not self.guest_cgroup.populated()
+        self.begin_kill()
+        return self._keeps_cgroup
+
+    @property
+    def _to_kill(self) -> Cgroup:
+        return self.own_cgroup if self._keeps_cgroup else self.cgroup
 
     def wait_for_exit(self, seconds: float) -> bool:
         """Wait until the cell's PID 1 has exited, which it does last, and return whether it has."""
@@ -354,14 +368,14 @@ class Cell:
         if home is unreachable.
         """
         if self._child:
-            self.cgroup.kill()
+            self._to_kill.kill()
             pidfd = os.pidfd_open(self._child)
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)  # it may not have entered the cgroup yet
             if readable(pidfd, seconds=timeouts.CELL_REAPED()):  # else it waits until a process that entered the cell is reaped
                 os.waitpid(self._child, 0)
             os.close(pidfd)
             self._child = 0
-        self.cgroup.remove()
+        self._to_kill.remove()
         self._stop_watching()
         if self._listening:
             loop = asyncio.get_running_loop()

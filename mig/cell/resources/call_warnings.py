@@ -15,7 +15,7 @@ from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.cell.resources.mount_table import MountTableReads
 from mig.kernel.fanotify import ListingDetector
-from mig.kernel.tracepoints import Counter, online_cpus
+from mig.kernel.tracepoints import Counter, cpu_count, online_cpus
 from mig.messages.migration import HomesNetwork
 from mig.pids.proc_filter import foreign_path
 from mig.pids.ranges import PidRange, merge, without
@@ -46,25 +46,32 @@ Older JVMs read the IPv6 routes by themselves, to find the scope of link-local a
 _COPIED_TABLES = 'filename.ustring ~ "/proc*/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
 _INTERFACE_OPTIONS = {socket.SOL_SOCKET: (25, 62), socket.IPPROTO_IP: (35, 42, 46), socket.IPPROTO_IPV6: (20, 42, 46)}
 """``SO_BINDTODEVICE``, ``SO_BINDTOIFINDEX``, and the options that can join a multicast group by an interface's index."""
+_FORKS_PER_CPU = 4
+"""The number of forks that cost as much to inherit an event as one CPU costs to open it."""
 
 
 class _Lookups:
     """Detects lookups of /proc/PID with a PID outside ``own``. The constructor raises like a :class:`Counter`.
 
     Entering /proc counts as one. Checking the relative paths instead would double the events, each of which slows every context switch.
+
+    The filter differs for each guest, so its events cannot be reused. A guest that is a single new ``thread`` therefore begins with
+    inherited events, whose cost grows with its forks and not with the CPUs.
     """
 
-    def __init__(self, cgroup: Path, own: list[PidRange], on_failure: OnFailure, *, has_entered: bool) -> None:
+    def __init__(self, cgroup: Path, own: list[PidRange], on_failure: OnFailure, *, has_entered: bool, thread: int) -> None:
         self._cgroup, self._own, self._is_seen = str(cgroup), own, has_entered
         self._on_failure, self._has_root_link = on_failure, False
+        self._threads = [thread] if thread else None
         self._counters = self._open()
 
     def _open(self) -> list[Counter]:
         kinds = {call: (argument, _ENTRIES.get(call, ())) for call, argument in _LOOKUPS.items()}
         paths = {kind: foreign_path(self._own, *kind, anywhere=self._has_root_link) for kind in set(kinds.values())}
         conditions = {call: f"{paths[kind]} && {NOT_CRIU}{_NOT_PARASITE.get(call, '')}" for call, kind in kinds.items()}
+        count = partial(Counter, threads=self._threads, cgroup="" if self._threads else self._cgroup, reusable=False)
         with contextlib.ExitStack() as stack:
-            made = (Counter(f"syscalls/sys_enter_{call}", condition, cgroup=self._cgroup) for call, condition in conditions.items())
+            made = (count(f"syscalls/sys_enter_{call}", condition) for call, condition in conditions.items())
             counters = [stack.enter_context(contextlib.closing(counter)) for counter in made]
             stack.pop_all()
         return counters
@@ -84,7 +91,12 @@ class _Lookups:
             self._has_root_link = True
             self._reopen()
 
+    def note_forks(self, count: int) -> None:
+        if self._threads and count > _FORKS_PER_CPU * cpu_count():
+            self._reopen()
+
     def _reopen(self) -> None:
+        self._threads = None
         if self._counters:
             try:
                 counters, is_seen = self._open(), self.read()
@@ -119,14 +131,15 @@ class CallWarnings:
         self._has_reported_failure = False
         self._traced_cpus: set[int] | None = online_cpus()  # None: another one has been reported
 
-    def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange], *, is_in_proc: bool = False) -> None:
+    def watch_processes(self, cgroup: Path, proc: str, own: list[PidRange], *, is_in_proc: bool = False, thread: int = 0) -> None:
         """Detect searches of ``proc``, the cell's /proc: a listing, or a lookup of a PID outside ``own``.
 
-        Without ``own``, which an older home does not give, only a ps that has looked one up in vain is detected.
+        Without ``own``, which an older home does not give, only a ps that has looked one up in vain is detected. ``thread`` is the host
+        ID of the only thread of a guest that has not run yet.
         """
         warning = f"it has searched the processes on {self._node}, where it sees only its own; {_UNMOVED}"
         if own:
-            self._add(partial(_Lookups, cgroup, own, self.note_failure, has_entered=is_in_proc), warning)
+            self._add(partial(_Lookups, cgroup, own, self.note_failure, has_entered=is_in_proc, thread=thread), warning)
         else:
             self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
         self._add(partial(ListingDetector, proc), warning)
@@ -148,6 +161,12 @@ class CallWarnings:
         for detector, _ in self._detectors:
             if isinstance(detector, _Lookups):
                 detector.add_root_link()
+
+    def note_forks(self, count: int) -> None:
+        """Note how many processes and threads the guest has started."""
+        for detector, _ in self._detectors:
+            if isinstance(detector, _Lookups):
+                detector.note_forks(count)
 
     def note_search(self) -> None:
         """Note a search of /proc that no tracepoint has seen."""

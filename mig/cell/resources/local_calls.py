@@ -42,7 +42,8 @@ def record_probes(cgroup: Path, own: Iterable[PidRange], on_failure: OnFailure) 
     conditions = [_outside([*first, *spans]), *(f"{_inside(span)}&&{_outside(ranges)}" for span, ranges in spans.items())]
     with contextlib.ExitStack() as stack:
         try:
-            made = (Recorder(event, condition, ["pid"], cgroup=str(cgroup), wakes=True) for event in _PROBES for condition in conditions)
+            kinds = [(event, condition) for event in _PROBES for condition in conditions]
+            made = (Recorder(*kind, ["pid"], cgroup=str(cgroup), wakes=True, reusable=False) for kind in kinds)
             recorders = [stack.enter_context(contextlib.closing(recorder)) for recorder in made]
         except OSError as e:
             on_failure(e)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from mig.cell.children.parent_death import DeathSignals
 from mig.cell.children.parent_exit import ParentExit
@@ -22,7 +23,7 @@ from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.homefs import ioctls
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, reusing
 from mig.messages.message import Message
 from mig.messages.migration import KeepersRequest
 from mig.network import reuseport
@@ -47,7 +48,9 @@ class Tracers:
         self.directory_locks: DirectoryLocks | None = None
         self.watches: WatchMonitor | None = None
         self.offset_queries: OffsetQueries | None = None
+        self._watch_processes: Callable[..., None] | None = None  # for a start by exec, once its process exists
 
+    @reusing()
     def start(
         self, prepared: PreparedCell, request: KeepersRequest, children: ProcessReporter, tell: Callable[[Message], Awaitable[None]]
     ) -> None:
@@ -59,7 +62,11 @@ class Tracers:
         proc, ranges = f"/proc/{init}/root/proc", [children.pid_range] if children.pid_range is not None else []
         self.probes = PidProbes(cgroup, proc, [*arrived, *ranges], tell, on_failure)
         own = [*arrived, *singles(request.relatives or ()), *ranges] if ranges else []
-        self._calls.watch_processes(cgroup, proc, own, is_in_proc=facts.is_in_proc)
+        watch_processes = partial(self._calls.watch_processes, cgroup, proc, own, is_in_proc=facts.is_in_proc)
+        if request.start is None:
+            watch_processes()
+        else:
+            self._watch_processes, children.on_forks = watch_processes, self._calls.note_forks
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
         self._calls.watch_signals(cgroup, prepared.cell.spec, request.relatives or ())
         self.cpu_clocks.prepare(cgroup, max(facts.cpu_s, request.cpu_s or 0.0))
@@ -82,6 +89,8 @@ class Tracers:
 
     def on_restored(self, guest: Guest, request: KeepersRequest) -> None:
         """Start those that need the guest's processes, while these are still frozen."""
+        if self._watch_processes is not None:
+            self._watch_processes(thread=guest.pid)
         self.parent_exit.prepare(guest, request)
         self.cpu_clocks.timed.watch(guest.cell.restored)
 
