@@ -19,7 +19,7 @@ from mig.inspect import device_users, own_sockets, process, rights, sandbox, san
 from mig.inspect.against.pipes import is_two_way, pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
-from mig.inspect.outside_holders import OutsideHolders, has_shared_state
+from mig.inspect.outside_holders import PAGERS, OutsideHolders, has_shared_state
 from mig.inspect.reasons import cannot_move, sentences
 from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
 from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
@@ -277,9 +277,6 @@ def _memory(fields: dict[str, str]) -> int:
     return sum(int(fields[k].split()[0]) * 1024 for k in ("RssAnon", "RssShmem", "VmSwap") if k in fields)
 
 
-_PAGERS = frozenset({"less", "more", "most", "pager"})
-
-
 def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) -> list[External]:
     """Return the pipes whose other end is outside the tree (for a guest: those that its keeper proxies). CRIU dumps all others.
 
@@ -306,7 +303,7 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) ->
         capacity = _capacity(outer[inside[0][0]], inside[0][1])
         e = External(known.get(key, len(out)), "pipe", key, direction, inside, shared, alone=not others, capacity=capacity)
         e.mirrored, e.two_way = direction == "r" and bool(scene.semaphores), two_way
-        e.paged = direction == "w" and any("r" in h.access and h.comm in _PAGERS for h in others)
+        e.paged = direction == "w" and any("r" in h.access and h.comm in PAGERS for h in others)
         out.append(e)
     return out
 

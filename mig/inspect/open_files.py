@@ -21,11 +21,12 @@ class _Table(NamedTuple):
     activity: object
     unnamed: dict[int, str]  # pipes, sockets and anonymous inodes, whose link targets never change
     named: dict[int, str]
+    inodes: dict[int, int]  # of the named ones, filled on demand
     is_file_server: bool = False
 
 
 def _read(pid: int) -> _Table:
-    table = _Table(time.monotonic(), _activity(pid), {}, {})
+    table = _Table(time.monotonic(), _activity(pid), {}, {}, {})
     if (name := procfs.comm(pid)) in (STANDBY, _FILE_SERVER) and procfs.status(pid).uids[0] == 0:
         return table._replace(is_file_server=name == _FILE_SERVER)
     for fd, target in procfs.targets([pid]).get(pid, {}).items():
@@ -38,12 +39,12 @@ _tables = IdleCache(_read)
 
 def scan(
     but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False,
-    wanted: Set[str] = frozenset(), cached: bool = True,
+    wanted: Set[str] = frozenset(), cached: bool = True, inodes: Container[int] | None = None,
 ) -> Iterator[tuple[int, dict[int, str]]]:  # fmt: skip
     """Yield the PID and the link targets of all processes ``but`` these. Blocking. The caller must not change them.
 
     Paths are included only if ``named``, and ``file_servers`` only on request. Those have a descriptor for each file that they cache, and
-    a guest's agent has the ones that it shares.
+    a guest's agent has the ones that it shares. Files with other ``inodes`` than these may be left out.
 
     One pass misses a descriptor that is renumbered meanwhile, as by each redirection in a shell. So a process that ``is_likely`` to have
     what the caller seeks is yielded again, until it has slept through a whole pass and the caller's use of it.
@@ -59,7 +60,7 @@ def scan(
         if table.is_file_server and file_servers:
             yield pid, procfs.targets([pid]).get(pid, {})
         elif named:
-            yield pid, table.unnamed | (table.named if table.read_at >= began else _present_names(pid, table))
+            yield pid, table.unnamed | (table.named if table.read_at >= began else _present_names(pid, table, inodes))
         else:
             yield pid, table.unnamed
         if is_likely(pid) and not table.is_file_server and _has_run(pid, table.activity):
@@ -109,12 +110,15 @@ def threads_with_own_table(pid: int) -> Iterator[int]:
                     yield tid
 
 
-def _present_names(pid: int, table: _Table) -> dict[int, str]:
+def _present_names(pid: int, table: _Table, inodes: Container[int] | None) -> dict[int, str]:
     """Read the paths again, because any process may have renamed or removed the files."""
-    found, tid = {}, procfs.live_thread(pid)
-    for fd in table.named:
+    fds = [fd for fd in table.named if inodes is None or fd not in table.inodes or table.inodes[fd] in inodes]
+    found, tid = {}, procfs.live_thread(pid) if fds else pid
+    for fd in fds:
         try:
-            found[fd] = procfs.readlink(f"/proc/{tid}/fd/{fd}")
+            found[fd] = procfs.readlink(link := f"/proc/{tid}/fd/{fd}")
+            if inodes is not None and fd not in table.inodes:
+                table.inodes[fd] = libc.identity(link)[1]
         except OSError:
             continue  # closed meanwhile
     return found

@@ -1,4 +1,8 @@
-"""Find the processes outside a tree that share its pipes, sockets, files or memory, in one pass over /proc."""
+"""Find the processes outside a tree that share its pipes, sockets, files or memory, in one pass over /proc.
+
+For a regular file or one end of a pipe it only matters whether another process has it too. So the search ends at the tree's parent if that
+does.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,9 @@ from mig.inspect.process import mapped_file
 from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
+
+PAGERS = frozenset({"less", "more", "most", "pager"})
+_names = process_scan.IdleCache(procfs.comm)
 
 
 class OutsideHolders:
@@ -36,6 +43,8 @@ class OutsideHolders:
                 self._by_name |= {f.target: f for f in m.files if stat.S_ISFIFO(f.mode)}
             else:
                 self._want_files(m)
+        if not guest and members[0].ppid not in self._inside:
+            self._settle_by_parent(members)
         if self._by_name or self._by_file or self._unlinked:
             self._scan_descriptors(None if guest else members[0])
         if self._memory or self._read_only:
@@ -72,6 +81,35 @@ class OutsideHolders:
                 self._memory.add(f.place)
                 self._unlinked.setdefault(f.target, set()).add(f.place)
 
+    def _settle_by_parent(self, members: tuple[Member, ...]) -> None:
+        """Stop wanting the files and pipe ends that the root's parent has under the same number."""
+        parent, outputs, uses = members[0].ppid, set[str](), dict[str, list[tuple[int, OpenFile]]]()
+        for m in members:
+            for f in m.files:
+                if f.target.startswith("pipe:") or (has_shared_state(f) and not deleted(f)):
+                    uses.setdefault(f.target, []).append((m.pid, f))
+        for target, files in uses.items():
+            modes, fds = {f.flags & os.O_ACCMODE for _, f in files}, {f.fd for _, f in files}
+            with contextlib.suppress(OSError):  # the parent has no such descriptor, or has exited
+                if any(libc.kcmp(pid, parent, libc.KCMP_FILE, f.fd, f.fd) for pid, f in files):
+                    continue
+                name = procfs.comm(parent)
+                if len(self._by_file.get(target, ())) == len(files):
+                    self.same |= {(pid, f.fd): [Holder(parent, name, f.fd)] for pid, f in self._by_file.pop(target)}
+                elif target.startswith("pipe:") and modes in ({os.O_RDONLY}, {os.O_WRONLY}):
+                    self.held[target] = [Holder(parent, name, fd, "w" if os.O_WRONLY in modes else "r") for fd in fds]
+                    if os.O_WRONLY in modes:
+                        outputs.add(target)
+        pagers = [pid for pid, name in _names.scan(self._inside) if name in PAGERS] if outputs else []
+        settled = list(self.held)
+        for pid, targets in procfs.targets(pagers).items():
+            for fd, target in targets.items():
+                if target in outputs:
+                    with contextlib.suppress(OSError):  # closed meanwhile
+                        self._found_name(pid, fd, target)
+        for target in settled:
+            del self._by_name[target]
+
     def _scan_descriptors(self, root: Member | None) -> None:
         """The ancestors and the session of ``root`` are read with more care, as the likely holders of what it has inherited."""
         wanted = {*self._by_name, *self._by_file, *self._unlinked}
@@ -88,8 +126,9 @@ class OutsideHolders:
 
         ancestors = process_scan.ancestors(root.pid) if root else set()
         for pid, targets in open_files.scan(
-            self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder
-        ):
+            self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder,
+            inodes={f.ino for files in self._by_file.values() for _, f in files},
+        ):  # fmt: skip
             search(pid, targets)
             if self._ptys:
                 self._found_terminal(pid)

@@ -172,3 +172,29 @@ def test_a_holder_in_another_session_is_found_after_a_run_in_stolen_time(tmp_pat
             wait_until_asleep(other.pid)
             facts = gather(job.pid)
     assert facts.shared_files and bool(facts.reasons) == is_named
+
+
+@pytest.mark.parametrize("reader", ["less", "cat"])
+def test_what_the_parent_shares_needs_no_scan(tmp_path, monkeypatch, reader):
+    monkeypatch.delattr(open_files, "scan")
+    (tmp_path / reader).symlink_to("/bin/cat")
+    with subprocess.Popen([tmp_path / reader], stdin=subprocess.PIPE) as pager, open(tmp_path / "out", "w") as out:
+        quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+        with subprocess.Popen(["sleep", "600"], pass_fds=(pager.stdin.fileno(), out.fileno()), **quiet) as job:
+            try:
+                wait_until_asleep(job.pid)
+                facts = gather(job.pid)
+            finally:
+                job.kill()
+        assert [file.fd for file in facts.shared_files] == [out.fileno()]
+    assert [(e.shared, e.alone, e.paged) for e in facts.externals if e.kind == "pipe"] == [(True, False, reader == "less")]
+
+
+def test_only_the_wanted_files_of_a_sleeping_process_are_read_again(tmp_path):
+    with open(path := tmp_path / "0", "w") as file, running("", stdout=file, stdin=subprocess.DEVNULL) as p:
+        for name in "123":
+            path = path.rename(tmp_path / name)
+            wait_until_asleep(p.pid)
+            targets = dict(open_files.scan((), named=True, inodes={path.stat().st_ino}))[p.pid]
+            assert targets[1] == str(path)
+    assert 0 not in targets
