@@ -42,6 +42,8 @@ from mig.tasks import beat, lasting, wait_for
 log = logging.getLogger(__name__)
 
 _STOPS = (signal.SIGSTOP, signal.SIGTSTP)
+_FIRST_REPORT_S = 0.05
+"""Seconds before the first statistics of a program that has just started. A shorter one's exit does not wait for them."""
 
 
 class RunningKeeper(DestinationKeeper):
@@ -343,6 +345,8 @@ class RunningKeeper(DestinationKeeper):
                 raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
 
     async def _report(self) -> None:
+        if self.request.start is not None:
+            await asyncio.sleep(_FIRST_REPORT_S)
         while True:
             self.row.rss = max(self.guest.rss(), 0 if self.memory.done else self.facts.rss)  # arriving pages are not resident yet
             self.used()
