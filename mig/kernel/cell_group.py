@@ -66,7 +66,7 @@ class CellGroup(Cgroup):
             with contextlib.suppress(FileNotFoundError):  # no cpu controller
                 self._write(name, value)
         guest.thaw()
-        os.utime(self.path)
+        os.utime(self.path)  # omdiscd removes an empty group that is old and has no work directory
 
     def _attached(self) -> list[Cgroup]:
         try:

@@ -351,3 +351,22 @@ def test_each_job_is_warned_of_a_link_to_proc(lab: Any) -> None:
     for _ in range(2):
         assert "has searched the processes" in lab.run("n1", f"mosrun -N n2 sh -c 'test -d {AT}/link/1'", USER, check=True).stderr
         lab.wait_for(lambda: not [h for h in helpers(lab) if h.guest], "its helpers are idle or gone")
+
+
+@pytest.mark.thorough
+def test_jobs_in_one_kept_cgroup_get_only_their_own_warnings(lab: Any) -> None:
+    forks = f"for ((i = 0; i < {64 + 8 * os.cpu_count()}; i++)); do (:); done; sleep 0.3"  # the lookups get events of the cgroup
+    jobs = [
+        ("cat /proc/locks", "file locks"), ("cat /proc/mounts", "mount table"), ("(test -e /proc/2)", "searched"),
+        (f"{forks}; test -e /proc/2", "searched"), (f"test -e /proc/2; {forks}", "searched"),
+        ("perl -e 'open D, q(.); flock D, 2'", "locked a directory"),
+    ]  # fmt: skip
+    groups = {away(lab, quiet := "test -e /proc/$$; grep ^0: /proc/self/cgroup")}
+    for script, warning in jobs:
+        (line,) = lab.run("n1", ["mosrun", "-N", "n2", "bash", "-c", script], USER, cwd=AT).stderr.splitlines()
+        assert warning in line
+        lab.wait_for(lambda: idle(lab, "n1") and idle(lab, "n2"), "the helpers stand by")
+        groups.add(away(lab, quiet))
+    assert len(groups) == 1
+    os.kill(*idle(lab, "n2"), signal.SIGKILL)
+    lab.wait_for(lambda: not lab.run("n2", "find /sys/fs/cgroup -name 'mig-cell-*'; ls /run/mig/work").stdout, "the cgroup is removed")

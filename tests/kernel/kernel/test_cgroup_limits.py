@@ -57,6 +57,20 @@ for host.limits in (limits, Limits(pids=9), Limits()):
 host.limits = Limits(memory=64 << 20, swap=32 << 20)
 assert host.enforce() == [] and cgroup_limits.read(hierarchies.of(guest)) == Limits(memory=96 << 20)
 
+# a kept cgroup has nothing of its last guest
+kept = Plain(cgroup=CellGroup(ROOT / "mig-cell-2"), guest_cgroup=Cgroup(ROOT / "mig-cell-2/guest"))
+(kept.guest_cgroup.path / "part").mkdir(parents=True)
+assert HostCgroups(kept, limits).enforce() == []
+kept.cgroup.attach(ROOT / "attached")
+kept.guest_cgroup.freeze()
+(kept.cgroup.path / "cpu.idle").write_text("1")
+kept.cgroup.reset(kept.guest_cgroup)
+assert cgroup_limits.read(hierarchies.of(next_guest := process(kept.guest_cgroup.path))) == Limits()
+assert len(kept.cgroup.subtree()) == 2 and not (ROOT / "attached").exists() and not kept.guest_cgroup.is_frozen()
+assert (kept.cgroup.path / "cpu.weight").read_text().split() == ["100"]
+assert HostCgroups(kept, limits).enforce() == [] and cgroup_limits.read(hierarchies.of(next_guest)) == limits
+kept.cgroup.kill()
+
 # the end of a cell includes its group in a unit, whoever ends it
 at_home = process(cell.cgroup.attach(scope / "mig-home-1").path)
 found = CellGroup(ROOT / "mig-cell-1")
