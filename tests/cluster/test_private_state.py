@@ -52,7 +52,7 @@ def test_others_cannot_read_a_checkpoint(lab):
 def test_a_work_directory_of_another_user_is_ignored(lab, base):
     pid = start(lab)
     migrate(lab, pid, "n2")
-    (real,) = lab.path("n2", "/run/mig/work").glob("*.destination")
+    (real,) = (root.parent for root in lab.path("n2", "/run/mig/work").glob("*.destination/root"))  # an idle keeper has no root
     forged = f"{base}/{real.name}"
     lab.run("n2", f"rm -rf {base}", check=True)
     try:

@@ -21,7 +21,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job, events, nothing_left
 from tests.guests.build import Guests
 from tests.support.faults.checkpointed_job import Expected, Surviving, expected
-from tests.support.faults.helpers import FATAL, helpers, kill, kill_one
+from tests.support.faults.helpers import FATAL, end_standby, helpers, kill, kill_one
 from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
 from tests.support.lab.helpers import servant, where
 from tests.support.waiting import PATIENCE
@@ -263,6 +263,8 @@ def sweep_without_owner(lab: LabUnderTest, node: str, base: str) -> None:
 def test_a_guest_outlives_the_owner_file_of_its_work_directory(lab: LabUnderTest, job: Job) -> None:
     """A cleaner of temporary files may delete that."""
     job.move("n2")
+    end_standby(lab)  # an idle keeper has a work directory too
+    lab.wait_for(lambda: len(os.listdir(lab.path("n2", "/run/mig/work"))) == 1, "only the guest's is left")
     sweep_without_owner(lab, "n2", "/run/mig/work")
     job.runs_once("n2")
     job.end()
