@@ -185,7 +185,8 @@ class PreparedCell:
                 self.keeps_cgroup = True
             except OSError as e:
                 log.warning("the cell's cgroup cannot be kept: %s", e)
-        if not self.keeps_cgroup:
+        if may_keep and not self.keeps_cgroup:
+            self.cell.cgroup.kill()
             self.cell.cgroup.remove()
         return files
 

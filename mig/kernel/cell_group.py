@@ -54,6 +54,7 @@ class CellGroup(Cgroup):
 
     def reset(self, guest: Cgroup) -> None:
         """Remove all of an empty cell's groups but its child ``guest``, and restore the settings of new groups. Raises ``OSError``."""
+        self._wait("populated", "0", 1.0)  # a process may still count just after it was reaped
         for group in (attached := self._attached()):
             group.remove()
         if attached:

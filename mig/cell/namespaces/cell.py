@@ -337,7 +337,7 @@ class Cell:
         The guest's group must never get cgroup.kill for that: some kernels then kill whatever ``CLONE_INTO_CGROUP`` creates in it. A
         restored guest's group may get it from the helpers of its pager.
         """
-        self._keeps_cgroup = self.spec.starts and not self._doomed and not self.guest_cgroup.populated()
+        self._keeps_cgroup = self.spec.starts and not self._doomed and not self.guest_cgroup.procs()
         self.begin_kill()
         return self._keeps_cgroup
 
