@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 FIRST_PID = 300
@@ -27,6 +27,10 @@ class PidRange(NamedTuple):
     def has(self, pid: int) -> bool:
         """Return whether ``pid`` is in the range."""
         return self.first <= pid <= self.last
+
+    def overlaps(self, others: Iterable[PidRange]) -> bool:
+        """Return whether one of ``others`` has a PID of the range."""
+        return any(r.first <= self.last and self.first <= r.last for r in others)
 
 
 def parse(stored: object) -> list[PidRange]:
@@ -82,23 +86,44 @@ def newest(used: Sequence[PidRange], most: int) -> list[PidRange]:
     return list(used[first:])
 
 
-def choose(size: int, limit: int, cursor: int, taken: Iterable[PidRange], recent: Iterable[PidRange], seed: int = 0) -> PidRange | None:
+def choose(
+    size: int, limit: int, cursor: int, taken: Iterable[PidRange], recent: Sequence[PidRange], seed: int = 0,
+    *, own: Sequence[PidRange] = (), living: Sequence[PidRange] = (),
+) -> PidRange | None:  # fmt: skip
     """Return a range of at most ``size`` PIDs below ``limit`` that avoids ``taken``, or None if no usable one is left.
 
     The search starts opposite home's ``cursor``, and skips ``recent`` (used by earlier guests) while there is room. This maximizes the
     time until a PID is reused, which matters for files that are named after a process and outlive it. ``seed`` shifts the start,
     so that other nodes and boots, whose cursors are often close to this one, choose other PIDs.
+
+    Without room it gives up, in this order: ``recent``, the size, the job's ``own`` earlier PIDs, and those of the processes that are
+    ``living`` in other jobs' checkpoints. Of each history, the oldest PIDs go first.
     """
     taken = [*taken, PidRange(cursor, cursor + 2 * margin(limit)), PidRange(0, cursor + 2 * margin(limit) - limit + FIRST_PID)]
     if cursor >= limit:
         taken.pop()
     start = (cursor + limit // 2 + (seed + limit // 8) % max(1, limit // 4) - limit // 8) % limit
-    for avoided in ([*taken, *recent], taken):
-        gaps = _gaps(avoided, limit)
+    for avoided, least in _fallbacks(max(MIN_SIZE, size // 2), recent, own, living):
+        gaps = _gaps([*taken, *avoided], limit)
         later = [PidRange(max(g.first, start), g.last) for g in gaps if g.last >= start]
-        if gap := next((g for g in (*later, *gaps) if g.size >= max(MIN_SIZE, size // 2)), None):
+        wanted = max(least, min(size // 2, max((g.size for g in gaps), default=0)))
+        if gap := next((g for g in (*later, *gaps) if g.size >= wanted), None):
             return PidRange(gap.first, min(gap.last, gap.first + size - 1))
-    return max((g for g in gaps if g.size >= MIN_SIZE), key=lambda g: g.size, default=None)
+    return None
+
+
+def _fallbacks(
+    size: int, recent: Sequence[PidRange], own: Sequence[PidRange], living: Sequence[PidRange]
+) -> Iterator[tuple[Sequence[PidRange], int]]:
+    """Yield what a range should avoid, with its least size, the most harmless choice first."""
+    while recent:
+        yield [*living, *own, *recent], size
+        recent = recent[(len(recent) + 1) // 2 :]
+    while own:
+        yield [*living, *own], MIN_SIZE
+        own = own[(len(own) + 1) // 2 :]
+    yield living, MIN_SIZE
+    yield (), MIN_SIZE
 
 
 def _gaps(taken: Iterable[PidRange], limit: int) -> list[PidRange]:

@@ -14,7 +14,7 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import field
 from pathlib import Path
 
@@ -48,6 +48,8 @@ class _Table:
     """By the PID and start time of the process that has reserved them."""
     recent: list[PidRange] = field(default_factory=list)
     """What guests have used, oldest first."""
+    living: list[PidRange] = field(default_factory=list)
+    """The processes in the checkpoints that this boot has found."""
 
     def all_reserved(self) -> list[PidRange]:
         return ranges.merge(r for held in self.reserved.values() for r in held)
@@ -63,9 +65,12 @@ def reserved() -> list[PidRange]:
     return _without_dead(_load()).all_reserved()
 
 
-def allocate(limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False, used: Iterable[PidRange] = ()) -> PidRange | None:
-    """Reserve a new range below ``limit`` for this process; None if there is no room. Blocks, and raises ``OSError``.
+def allocate(
+    limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False, used: Sequence[PidRange] = ()
+) -> tuple[PidRange | None, bool]:
+    """Reserve a new range below ``limit`` for this process. Blocks, and raises ``OSError``.
 
+    Returns the range, or None if there is no room, and whether it has the PID of a process in another job's checkpoint.
     ``busy``: the guest has used up a range, and gets a larger one. What it has ``used`` is skipped while there is room.
     """
     with _locked() as (table, me):
@@ -73,10 +78,10 @@ def allocate(limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False, 
         size = ranges.range_size(limit, len(table.reserved.keys() - {me})) * (2 if busy else 1)
         taken = [*table.all_reserved(), *avoid, *ranges.singles(_pids_in_use())]
         seed = zlib.crc32(os.fsencode(pidfd.boot_id() + os.uname().nodename))
-        found = ranges.choose(size, limit, int(Path(CURSOR).read_text()), taken, [*table.recent, *used], seed)
+        found = ranges.choose(size, limit, int(Path(CURSOR).read_text()), taken, table.recent, seed, own=used, living=table.living)
         if found is not None:
             table.reserved.setdefault(me, []).append(found)
-        return found
+        return found, found is not None and found.overlaps(table.living)
 
 
 def retain(held: Iterable[PidRange], used: Iterable[PidRange] = ()) -> None:
@@ -179,7 +184,7 @@ def _pids_in_use() -> set[int]:
     return found
 
 
-def _checkpointed_pids() -> list[PidRange]:
+def _checkpointed_pids() -> _Table:
     """Return the PIDs that each job has had up to its newest checkpoint. After a boot they must not go to the jobs that resume first."""
     used, living = list[PidRange](), set[int]()
     for job in disk.everything():
@@ -187,7 +192,7 @@ def _checkpointed_pids() -> list[PidRange]:
             for state in map(job.state, job.numbers()[-1:]):
                 used += ranges.parse(state.pid_ranges)
                 living.update(state.facts.tree)
-    return ranges.newest(used, pid_max() // 2) + ranges.singles(living)
+    return _Table(recent=ranges.newest(used, pid_max() // 2), living=ranges.singles(living))
 
 
 def _file() -> Path:
@@ -200,7 +205,7 @@ def _load() -> _Table:
     except FileNotFoundError:
         return _Table()
     held = {owner: [PidRange(*r) for r in its] for owner, its in stored["reserved"].items()}
-    return _Table(held, [PidRange(*r) for r in stored["recent"]])
+    return _Table(held, [PidRange(*r) for r in stored["recent"]], ranges.parse(stored.get("living")))
 
 
 def _without_dead(table: _Table) -> _Table:
@@ -218,10 +223,10 @@ def _locked() -> Iterator[tuple[_Table, str]]:
     with open(paths.PIDS / "ranges.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
-            table = _without_dead(_load()) if _file().exists() else _Table(recent=_checkpointed_pids())
+            table = _without_dead(_load()) if _file().exists() else _checkpointed_pids()
             yield table, _own_key()
             new = _file().with_suffix(".new")
-            new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent}))
+            new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent, "living": table.living}))
             new.replace(_file())
         finally:
             fcntl.flock(lock, fcntl.LOCK_UN)  # a child that another thread has forked shares the lock

@@ -12,6 +12,7 @@ from mig.pids.ranges import PidRange
 
 log = logging.getLogger(__name__)
 
+_REMEDY = "on all nodes, run: sysctl kernel.pid_max=4194304"
 _RANGES_PER_CELL = 3
 """How many ranges one keeper can hold, so that a host cannot exhaust home's PIDs."""
 _UNREPORTED = 64
@@ -21,7 +22,7 @@ _ROOM_TO_FORK = 256
 
 
 class Reservations:
-    """One guest's entry in the node's registry. ``on_failure`` is told if home's own PIDs cannot be kept out of it."""
+    """One guest's entry in the node's registry. ``on_failure`` is told if its PIDs may not be unique."""
 
     def __init__(self, on_failure: Callable[[str], None]) -> None:
         self._on_failure = on_failure
@@ -54,9 +55,9 @@ class Reservations:
             held = sum(e == epoch for e in self._ranges.values())
             if held >= _RANGES_PER_CELL:
                 return Pids(why_not="its cell has enough ranges")
-            avoid = [PidRange(p, p + _ROOM_TO_FORK) for p in m.avoid]
+            avoid, past = [PidRange(p, p + _ROOM_TO_FORK) for p in m.avoid], self._past
             try:
-                found = await asyncio.to_thread(registry.allocate, m.limit, avoid, busy=held > 0, used=self._past)
+                found, is_shared = await asyncio.to_thread(registry.allocate, m.limit, avoid, busy=held > 0, used=past)
                 if found is not None:
                     self._ranges[found] = epoch
                     self._stored.append(found)
@@ -64,7 +65,11 @@ class Reservations:
             except (OSError, RuntimeError) as e:  # RuntimeError: no thread can be started
                 return Pids(why_not=str(e))
         if found is None:
-            return Pids(why_not=f"no {ranges.MIN_SIZE} consecutive PIDs are free; on all nodes, run: sysctl kernel.pid_max=4194304")
+            return Pids(why_not=f"no {ranges.MIN_SIZE} consecutive PIDs are free; {_REMEDY}")
+        if is_shared:
+            self._on_failure(f"PIDs are scarce, so its children may get those of processes in another job's checkpoint; {_REMEDY}")
+        if found.overlaps(past):
+            self._on_failure(f"PIDs are scarce, so it may get some that it has had before, and meet files named after them; {_REMEDY}")
         return Pids(first=found.first, last=found.last)
 
     def _steer(self) -> None:

@@ -38,6 +38,20 @@ def test_recently_used_pids_are_avoided_while_there_is_room() -> None:
     assert ranges.choose(1000, PID_MAX, 100, [], [PidRange(0, PID_MAX)]) == PidRange(16484, 17483)
 
 
+def test_the_oldest_of_the_recently_used_pids_are_reused_first() -> None:
+    recent = [PidRange(first, first + 1023) for first in range(0, PID_MAX, 1024)]
+    found = ranges.choose(1000, PID_MAX, 100, [], recent)
+    assert found is not None and found.last < PID_MAX // 2
+
+
+def test_a_smaller_range_comes_before_a_jobs_own_pids_and_those_before_another_jobs() -> None:
+    everything, living = [PidRange(0, PID_MAX)], ranges.singles(range(0, PID_MAX, 200))
+    own = [PidRange(0, 9000), PidRange(9101, PID_MAX)]
+    assert ranges.choose(2048, PID_MAX, 100, [], everything, own=own, living=living) == PidRange(9001, 9100)
+    found = ranges.choose(2048, PID_MAX, 100, [], everything, own=everything, living=living)
+    assert found is not None and found.size == 199 and not found.overlaps(living)
+
+
 def test_a_crowded_home_gives_its_largest_gap_or_nothing() -> None:
     crowd = ranges.singles(p for p in range(0, PID_MAX, 50) if p != 20000)
     assert ranges.choose(2048, PID_MAX, 100, crowd, []) == PidRange(19951, 20049)
