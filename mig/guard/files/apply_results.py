@@ -18,7 +18,9 @@ from mig.guard.files import attributes, disk_space, local_copies
 from mig.guard.files.attributes import Attributes
 from mig.guard.files.changes import Changes, FileInfo, Link
 from mig.guard.files.contents import digest
+from mig.guard.files.descriptors import Descriptors
 from mig.guard.files.file_handles import HandleJournal
+from mig.guard.files.half_written import OldContents
 from mig.guard.files.table import BLOCK
 from mig.guard.files.touched import Touches
 from mig.homefs.undo.rollback import rights
@@ -47,13 +49,17 @@ class ResultApplier:
         self._root = os.fsencode(os.path.realpath(root)).rstrip(b"/")
         self._journal = HandleJournal(notes)
         self._paths = {number: thing.origin for number, thing in changes.things.items() if thing.origin}
-        self._apart_of: dict[int, int] = {}
+        self._apart_of = Descriptors()
+        self._edited = Descriptors()
+        """Half-written files that others have edited.  The guard has sent only the blocks that differ from them."""
         self._begun = self._journal.is_again
         """Whether anything at home may have been changed."""
         self._renamed_only = set[int]()
         """Files whose contents the job has not changed, and others have: they stay as they are."""
         self._writing = set[int]()
         self._differing, self._written_at_home, self._written_by_job = set[int](), set[int](), set[int]()
+        self._intact = set[int]()
+        """Files that are known to have the contents of the checkpoint, whatever their mtime."""
         self._aside: dict[int, tuple[int, bytes]] = {}
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
@@ -74,10 +80,10 @@ class ResultApplier:
             for path, number in numbers.items():
                 self._journal.add_path(number, self._root + path)
             self._journal.commit()
-        self._place_of = {directory: self._fds.get(numbers[path], -1) for directory, path in self._places.items()}
+        self._place_of = {directory: numbers[path] for directory, path in self._places.items()}
 
     @property
-    def _fds(self) -> dict[int, int]:
+    def _fds(self) -> Descriptors:
         return self._journal.fds
 
     def changed_files(self) -> Iterator[tuple[int, int]]:
@@ -87,25 +93,47 @@ class ResultApplier:
                 with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
                     yield number, fd
 
+    def find_edits(self, blocks: Iterable[tuple[int, bytes | bytearray, int]]) -> None:
+        """Leave those files to others that they have edited right after a killed attempt.  ``blocks``: the arguments of :meth:`write`."""
+        things, edited = self._changes.things, set[int]()
+        uncertain = {n: old for n, old in self._journal.uncertain.items() if n in things and things[n].is_here}
+        for number, old in uncertain.items():
+            with _Opened(self._fds[number], os.O_RDONLY) as fd:
+                if fd >= 0 and old.has_other_tail(fd, things[number].size):
+                    edited.add(number)
+        for number, data, offset in blocks if uncertain else ():
+            if number in uncertain:
+                with _Opened(self._fds[number], os.O_RDONLY) as fd:
+                    if fd >= 0 and uncertain[number].has_other_pages(fd, offset, data or bytes(BLOCK)):
+                        edited.add(number)
+        for number in edited:
+            self._edited.add(number, os.dup(self._fds[number]))
+            self._journal.drop(number)
+
     def compare_contents(self, at_home: Mapping[int, bytes], on_guard: Mapping[int, bytes]) -> None:
         """Find the changed files whose size and mtime may hide that, by their block digests or ctime.  Call before :meth:`put_names`."""
         self._differing = {number for number, digests in at_home.items() if digests and digests != on_guard[number]}
         known = self._changes.checksums
         self._written_at_home = {number for number in self._differing & known.keys() if digest(at_home[number]) != known[number]}
         self._written_by_job = {number for number in on_guard.keys() & known.keys() if digest(on_guard[number]) != known[number]}
+        self._intact = {number for number in self._written_by_job if at_home[number] and digest(at_home[number]) == known[number]}
         unsure = (self._differing & self._journal.touched) - known.keys()
         self._written_at_home |= unsure
         self._written_by_job |= unsure
         deleted = {link.thing for link in self._changes.gone} - {link.thing for link in self._changes.new} - on_guard.keys()
-        self._written_at_home |= set(filter(self._is_rewritten, deleted & self._fds.keys()))
+        for number in deleted & self._fds.keys():
+            if (is_intact := self._has_old_contents(number)) is None:
+                self._written_at_home |= {number} & self._journal.touched
+            else:
+                (self._intact if is_intact else self._written_at_home).add(number)
 
-    def _is_rewritten(self, number: int) -> bool:
-        """Return whether others have, or may have, changed the contents of a file at home."""
-        if number in self._changes.checksums and self._is_as_it_was(number, self._changes.things[number]):
+    def _has_old_contents(self, number: int) -> bool | None:
+        """Return whether a file at home has the contents of the checkpoint; None if its checksum was not compared."""
+        if number in self._changes.checksums and os.fstat(self._fds[number]).st_size == (size := self._changes.things[number].was[1]):
             with _Opened(self._fds[number], os.O_RDONLY) as fd:
                 if fd >= 0:
-                    return digest(local_copies.digests(fd, os.fstat(fd).st_size)) != self._changes.checksums[number]
-        return number in self._journal.touched
+                    return digest(local_copies.digests(fd, size)) == self._changes.checksums[number]
+        return None
 
     def check_space(self, blocks: Iterable[tuple[int, int, int]]) -> None:
         """Check that ``blocks`` fit on home's disks (:func:`mig.guard.files.disk_space.check`).  Call before :meth:`put_names`."""
@@ -158,14 +186,14 @@ class ResultApplier:
     def _take_away(self, link: Link, wanted: set[int]) -> None:
         number, thing, directory = link.thing, self._changes.things[link.thing], self._fds.get(link.above, -1)
         place, aside = self._place_of[link.above], b"%s%d" % (_ASIDE, link.thing)
-        if self._is(number, _look(place, aside)):
+        if self._is(number, _look(self._fds.get(place, -1), aside)):
             self._aside[number] = place, aside
         if not self._is(number, st := _look(directory, link.name)) or st is None:
             return  # that was done before, or others have done it
         if not self._may_change(number, thing, deletes=number not in wanted):
             self.conflicts.append(os.fsdecode(self._paths[link.above].rstrip(b"/") + b"/" + link.name))
         elif number in wanted and number not in self._aside:
-            os.rename(link.name, aside, src_dir_fd=directory, dst_dir_fd=place)
+            os.rename(link.name, aside, src_dir_fd=directory, dst_dir_fd=self._fds.get(place, -1))
             self._aside[number] = place, aside
         elif stat.S_ISDIR(st.st_mode):
             try:
@@ -182,7 +210,7 @@ class ResultApplier:
         (place, name), directory = self._aside.pop(link.thing), self._fds.get(link.above, -1)
         if directory >= 0 and _look(directory, link.name) is None:
             with suppress(FileNotFoundError):  # the job has removed that directory
-                os.rename(name, link.name, src_dir_fd=place, dst_dir_fd=directory)
+                os.rename(name, link.name, src_dir_fd=self._fds[place], dst_dir_fd=directory)
                 return
         self.conflicts.append(os.fsdecode(os.path.join(self._places[link.above], name)))
 
@@ -201,7 +229,7 @@ class ResultApplier:
             self._set_apart(number, thing)
         elif number in self._aside:
             place, name = self._aside[number]
-            os.rename(name, link.name, src_dir_fd=place, dst_dir_fd=directory)
+            os.rename(name, link.name, src_dir_fd=self._fds[place], dst_dir_fd=directory)
             del self._aside[number]
         elif number in self._fds and not stat.S_ISDIR(thing.mode):
             os.link(f"/proc/self/fd/{self._fds[number]}", link.name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=True)
@@ -227,7 +255,7 @@ class ResultApplier:
         st, (mode, size, mtime) = os.stat(self._fds[number]), thing.was
         if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode) or number in self._written_at_home:
             return False
-        return not stat.S_ISREG(mode) or (st.st_size, st.st_mtime_ns) == (size, mtime)
+        return not stat.S_ISREG(mode) or (st.st_size == size and (st.st_mtime_ns == mtime or number in self._intact))
 
     def _is_unchanged(self, number: int, thing: FileInfo) -> bool:
         """Return whether the job has left the file's mode, contents and mtime unchanged."""
@@ -261,11 +289,11 @@ class ResultApplier:
             made = _make(thing, os.path.basename(place), directory)
         finally:
             os.close(directory)
-        there = self._fds.get(number, -1)
+        there = self._edited.get(number, self._fds.get(number, -1))
         with _Opened(there, os.O_RDONLY) as source, _Opened(made, os.O_RDWR) as to:
             if source >= 0 and stat.S_ISREG(thing.mode):
                 local_copies.copy(source, to, os.fstat(source).st_size)  # only what is different there has come
-        self._apart_of[number] = made
+        self._apart_of.add(number, made)
 
     # -- contents and attributes -----------------------------------------------------------------------------------------------------
 
@@ -283,8 +311,8 @@ class ResultApplier:
                 # an owner can write despite the mode, which matters only if somebody has protected the file since the checkpoint
                 if not (rights.owns(fd) and os.fstat(fd).st_mode == thing.was[0]):
                     syscalls.access(f"/proc/self/fd/{fd}", os.W_OK)
-                with _Opened(fd, os.O_WRONLY):
-                    self._journal.begin_change(number)
+                with _Opened(fd, os.O_WRONLY), _Opened(fd, os.O_RDONLY) as old:
+                    self._journal.begin_change(number, OldContents.read(old, thing.size) if old >= 0 else OldContents())
         self._journal.renew()
         return _Opened(self._file(number), os.O_WRONLY)
 
@@ -349,9 +377,9 @@ class ResultApplier:
     def sync(self, root: str) -> None:
         """Sync the changes to home's local disks.  Remote file systems store names and attributes at once."""
         devices = set()
-        for fd in [*self._fds.values(), *self._apart_of.values()]:
+        for fds, number in [(some, n) for some in (self._fds, self._apart_of) for n in some]:
             try:
-                devices.add(os.fstat(fd).st_dev)
+                devices.add(os.fstat(fds[number]).st_dev)
             except OSError as e:
                 if e.errno != errno.ESTALE:  # only a file of another machine is stale, such as one that was just deleted on NFS
                     raise
@@ -361,8 +389,8 @@ class ResultApplier:
     def close(self, *, over: bool) -> None:
         """Close all descriptors.  ``over``: everything is applied and synced, so the journal is removed."""
         self._journal.close(over=over or not self._begun)
-        for fd in self._apart_of.values():
-            os.close(fd)
+        self._apart_of.close()
+        self._edited.close()
 
 
 def _surviving(path: bytes, gone: set[bytes]) -> bytes:

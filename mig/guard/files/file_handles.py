@@ -11,6 +11,8 @@ from collections.abc import Iterator
 
 import msgpack
 
+from mig.guard.files.descriptors import Descriptors
+from mig.guard.files.half_written import OldContents
 from mig.homefs.undo import files
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, write_all
@@ -25,14 +27,16 @@ class HandleJournal:
 
     def __init__(self, file: str) -> None:
         self._file = file
-        self.fds: dict[int, int] = {}
+        self.fds = Descriptors()
         self.changing: set[int] = set()
         """The files whose contents may be half written."""
         self.shared: set[int] = set()
         """The directories that others have made or changed too."""
         self.touched: set[int] = set()
         """The files whose ctime others have changed, before the first attempt or between two."""
-        self._noted: set[int] = set()
+        self.uncertain: dict[int, OldContents] = {}
+        """The files that a killed attempt has made or written, and whose ctime is too close to its end to rule out others' edits."""
+        self._old: dict[int, OldContents] = {}
         self._renew_at = 0.0
         with syscalls.as_root():
             self.is_again = os.path.exists(file) and os.path.getsize(file) > 0
@@ -52,6 +56,7 @@ class HandleJournal:
             if kind == _CHANGING:
                 self.changing.add(number)
                 left.pop(number, None)
+                self._old[number] = OldContents(top, handle)
             elif kind == _LEFT:
                 left[number] = handle
             elif kind == _ACTIVE:
@@ -71,21 +76,26 @@ class HandleJournal:
         for number, st in self._regular_files():
             if not _state(st).startswith(left[number]) if number in left else st.st_ctime > ended:  # an older version omits the ctime
                 if number < 0 or number in self.changing:
-                    self._note(_DROPPED, number, b"", b"")
-                    self._drop(number)
+                    self.drop(number)
                 else:
                     self.add_touched(number)
+            elif number not in left and ((old := self._old.get(number, OldContents())).tail or number < 0):
+                self.uncertain[number] = old
 
     def _regular_files(self) -> Iterator[tuple[int, os.stat_result]]:
-        for number, fd in list(self.fds.items()):
+        for number in list(self.fds):
             with contextlib.suppress(OSError):  # it is deleted, on NFS or FUSE
-                if stat.S_ISREG((st := os.fstat(fd)).st_mode):
+                if stat.S_ISREG((st := os.fstat(self.fds[number])).st_mode):
                     yield number, st
+
+    def drop(self, number: int) -> None:
+        """Record that the file ``number`` is others' from now on."""
+        self._note(_DROPPED, number, b"", b"")
+        self._drop(number)
 
     def _drop(self, number: int) -> None:
         self.changing.discard(number)
-        if number in self.fds:
-            os.close(self.fds.pop(number))
+        self.fds.discard(number)
 
     def _find_by_handle(self, number: int, top: bytes, handle: bytes) -> None:
         try:
@@ -93,15 +103,15 @@ class HandleJournal:
                 held.callback(os.close, directory := syscalls.open_directly(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
                 held.callback(os.close, fd := handles.opened(handle, directory))
                 if os.fstat(fd).st_nlink:
-                    self.fds[number] = os.dup(fd)
+                    self.fds.add(number, os.dup(fd))
         except OSError as e:
-            if e.errno in (errno.EMFILE, errno.ENFILE):  # else it is gone
+            if e.errno in (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM):  # else it is gone
                 raise
 
     def _find_by_path(self, number: int, path: bytes, inode: bytes) -> None:
         if (fd := _opened(path)) >= 0:
             if b"%d" % os.fstat(fd).st_ino == inode:
-                self.fds[number] = fd
+                self.fds.add(number, fd)
             else:
                 os.close(fd)
 
@@ -112,7 +122,7 @@ class HandleJournal:
 
     def add(self, number: int, fd: int, path: bytes) -> None:
         """Register the descriptor ``fd`` as the file ``number``.  ``path`` locates its file system."""
-        self.fds[number] = fd
+        self.fds.add(number, fd)
         try:
             handle = handles.of(fd)
         except OSError:  # no handles here: if it is renamed before a crash, it counts as others'
@@ -130,12 +140,10 @@ class HandleJournal:
         self.touched.add(number)
         self._note(_TOUCHED, number, b"", b"")
 
-    def begin_change(self, number: int) -> None:
-        """Record that the contents of the file ``number`` are about to be changed."""
-        if number not in self._noted:
-            self._noted.add(number)
-            self.changing.add(number)
-            self._note(_CHANGING, number, b"", b"")
+    def begin_change(self, number: int, old: OldContents) -> None:
+        """Record that the contents of the file ``number`` are about to be changed.  ``old`` is empty if they cannot be read."""
+        self.changing.add(number)
+        self._note(_CHANGING, number, *old)
 
     def _note(self, *record: int | bytes) -> None:
         write_all(self._notes, msgpack.packb(record))
@@ -163,8 +171,8 @@ class HandleJournal:
                 for number, st in self._regular_files():
                     self._note(_LEFT, number, b"", _state(st))
         finally:
-            for fd in (self._notes, *self.fds.values()):
-                os.close(fd)
+            os.close(self._notes)
+            self.fds.close()
         if over:
             with syscalls.as_root():
                 os.unlink(self._path)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import BinaryIO
 
 from mig import wire
 from mig.errors import MigError
@@ -118,13 +120,14 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
             taken.bytes += contents.send(contents.InFile(spool), key, number, block, its)
             sizes += [(_number(key), number * BLOCK, len(data))] if data else []
         contents.end(contents.InFile(spool))
-        spool.seek(0)
+        spool.flush()
+        putting.find_edits(_spooled(spool))
         final = {number: _merged(came[number], had, changed.things[number].size) for number, had in digests}
         putting.compare_contents(dict(digests), final)
         putting.check_space(sizes)
         putting.put_names()
-        for key, number, data in contents.receive(contents.InFile(spool)):
-            putting.write(_number(key), data or b"", number * BLOCK)
+        for spooled in _spooled(spool):
+            putting.write(*spooled)
         putting.verify(final, root)
         putting.finish()
         putting.sync(root)
@@ -136,6 +139,13 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
     finally:
         putting.close(over=is_over)
         spool.close()
+
+
+def _spooled(spool: BinaryIO) -> Iterator[tuple[int, bytes | bytearray, int]]:
+    """Yield the file number, data and offset of each block in ``spool``."""
+    spool.seek(0)
+    for key, number, data in contents.receive(contents.InFile(spool)):
+        yield _number(key), data or b"", number * BLOCK
 
 
 def _merged(came: dict[int, bytes], had: bytes, size: int) -> bytes:

@@ -8,6 +8,7 @@ import os
 import resource
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgpack
@@ -23,6 +24,7 @@ from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.kernel import libc
 from mig.model import ProcessFacts
 from tests.support.kernel.guard_job import USER, Job, job
+from tests.support.kernel.guard_trial import BrokenOff, breaking_off
 from tests.support.kernel.squashed import squashed
 from tests.support.kernel.undo_picture import picture
 from tests.support.waiting import until
@@ -179,19 +181,84 @@ def test_edits_between_two_transfers_are_kept(job: Job, is_killed: bool) -> None
         libc.umount2(str(job.here), libc.MNT_DETACH)
 
 
+@pytest.mark.parametrize("edit", ["none", "append", "start", "end"])
+@pytest.mark.parametrize("old_size", [None, 5000, 900_000])
+def test_an_edit_right_after_a_killed_transfer_is_kept(job: Job, old_size: int | None, edit: str) -> None:
+    """The transfer is killed in the middle of its second block, so the timestamps cannot tell."""
+    it = job.here / "it"
+    if old_size:
+        job.write(it, b"o" * old_size)
+    job.take_over(*["it"] * bool(old_size))
+    job.write(job.there / "it", result := b"x" * 600_000)
+    with pytest.raises(BrokenOff), breaking_off(1 if old_size else 2):
+        job.come_home(whole=False)
+    with it.open("r+b", buffering=0) as f:
+        os.pwrite(f.fileno(), b"x" * 8192, 1 << 18)
+        if edit != "none":
+            os.pwrite(f.fileno(), b"other", {"start": 0, "end": it.stat().st_size - 5, "append": it.stat().st_size}[edit])
+    records = list(msgpack.Unpacker(io.BytesIO((journal := job.kept / "came-back").read_bytes())))
+    journal.write_bytes(b"".join(msgpack.packb(record) for record in records if record[0] != 3))
+    left = it.read_bytes()
+    if edit == "none":
+        assert job.come_home() == [] and it.read_bytes() == result
+    else:
+        assert job.come_home() == ["/work/it"] and it.read_bytes() == left and (job.here / "apart/work/it").read_bytes() == result
+
+
+def test_a_touch_at_home_is_no_conflict(job: Job) -> None:
+    for name in (names := ("written", "deleted")):
+        job.write(job.here / name, b"old")
+    job.take_over(*names)
+    for name in names:
+        os.utime(job.here / name, (1, 1))
+    job.write(job.there / "written", b"new")
+    (job.there / "deleted").unlink()
+    assert job.come_home() == [] and [f.read_bytes() for f in job.here.iterdir()] == [b"new"]
+
+
+@contextlib.contextmanager
+def _descriptor_limit(soft: int) -> Iterator[None]:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.thorough
+def test_more_files_than_descriptors_come_home(job: Job) -> None:
+    """They are renamed, new, symbolic links and in conflict, and the first transfer breaks off."""
+    for name in (names := [str(n) for n in range(len(os.listdir("/proc/self/fd")) + 100)]):
+        (job.here / name).mkdir()
+        os.chown(job.here / name, USER, USER)
+        job.write(job.here / name / "old", name.encode())
+    job.take_over(*names, *(f"{name}/old" for name in names))
+    for name in names:
+        (job.there / name / "old").rename(job.there / name / "renamed")
+        (job.there / name / "link").symlink_to("renamed")
+        os.lchown(job.there / name / "link", USER, USER)
+        job.write(job.there / name / "both", b"job")
+        job.write(job.here / name / "both", b"other")
+    with _descriptor_limit(len(names)):
+        with pytest.raises(BrokenOff), breaking_off(2 * len(names)):
+            job.come_home(whole=False)
+        assert job.come_home() == sorted(f"/work/{name}/both" for name in names)
+    for n in names:
+        assert [(job.here / path).read_text() for path in (f"{n}/link", f"{n}/both", f"apart/work/{n}/both")] == [n, "other", "job"]
+
+
 def test_a_transfer_that_fails_while_it_opens_the_files_is_repeated_whole(job: Job) -> None:
     for n in range(200):
         job.write(job.here / str(n), b"")
     job.take_over()
     for file in job.there.iterdir():
         file.unlink()
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + 100, limits[1]))
-    try:
+    with _descriptor_limit(4000), contextlib.ExitStack() as held:
+        for _ in range(3900 - len(os.listdir("/proc/self/fd"))):
+            held.callback(os.close, os.dup(0))
         with pytest.raises(OSError, match="Too many open files"):
             job.come_home(whole=False)
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert job.come_home() == [] and os.listdir(job.here) == []
 
 
