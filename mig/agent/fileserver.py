@@ -170,7 +170,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Undo(to=to, directory=directory):
             result = server.undo(to, directory)
             server.guest_locks.on_restart()
-            return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes)
+            return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes, warnings=result.doubts or None)
         case f.Park():
             libc.set_name(standby.NAME)
             return f.Parked(done=server.park())

@@ -37,7 +37,7 @@ def put_back(kept: CheckpointDir, number: int, *, trust: bool = False, emptied: 
     root = kept.about().root or "/"
     result = undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())
     if not result.conflicts:
-        result.doubts = copies.warnings(doubts)
+        result.doubts += copies.warnings(doubts)
     elif progress.begun(str(kept.undo)) is None:
         copies.discard()
     return result

@@ -401,6 +401,8 @@ class Undone(Message, op="undone", by="the file server"):
     """The number of files and directories that were restored."""
     bytes: int
     """Bytes of file contents that were restored."""
+    warnings: list[str] | None = None
+    """Other processes' changes of attributes that the rollback has removed."""
 
 
 @record(frozen=True, kw_only=True)

@@ -409,3 +409,20 @@ def test_an_empty_lock_file_is_no_input(lab: LabUnderTest) -> None:
     assert lab.events(HOME, kind="recover", outcome="stored", pid=job.pid)
     job.go("b")
     assert job.result() == "locked\n"
+
+
+@pytest.mark.thorough
+def test_a_chmod_of_its_outputs_does_not_lose_it(lab: LabUnderTest) -> None:
+    text = "exec > out; echo 1; step a; echo 2; echo 3 > new; step b; cat out new > result; stat -c %a out >> result; : > done\n"
+    job = Script(lab, "chmod", text, "-N", "n2")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    lab.wait_for(lab.path(HOME, f"{job.directory}/new").read_text, "its writes have arrived")
+    job.sh("chmod -R go= . && touch out new && ln out backup")
+    job.kill_host()
+    (event,) = lab.wait_for(lambda: [e for k in ("recover", "lost") for e in lab.events(HOME, kind=k, pid=job.pid)], "home has decided")
+    assert event["outcome"] == "stored" and "chmod/new; it had mode 0600" in event["reason"] and "chmod/out" not in event["reason"]
+    job.go("b")
+    assert job.result() == "1\n2\n3\n600\n"

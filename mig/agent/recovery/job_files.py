@@ -49,6 +49,7 @@ class JobFiles:
         """Temporary files that other jobs restore, or whose copies are outdated. The job is told if it misses one."""
         self._reverted: set[bytes] = set()
         """Temporary files that were restored from outdated copies."""
+        self._undo_warnings: list[str] = []
         self._scanner = outdated.Scanner(kept)
         self._inputs: Inputs | None = None
         self._offsets: dict[int, tuple[FileServerLink, dict[int, int]]] = {}
@@ -136,6 +137,12 @@ class JobFiles:
             hint = f"start it again with its own redirection (mosrun -A 10 CMD > FILE); {WHO_KILLED}"
             raise CannotMove("its file server was killed, so its file positions cannot be rewound", reasons=reasons, hint=hint)
 
+    def on_undone(self, warnings: list[str]) -> None:
+        """Keep the warnings of a rollback, also for a later recovery in case this restart fails. Blocks."""
+        if warnings:
+            self._undo_warnings += warnings
+            findings.add_warnings(self._kept, warnings)
+
     async def resume(self, number: int, state: State) -> bytes:
         """Have the file server, which may be a new one, track the job from this checkpoint on. Return the log records that it could not
         write.
@@ -162,8 +169,9 @@ class JobFiles:
         if booted and not root and view is None:
             entries = [Entry.from_map(m) for m in state.files or ()]
             self._reverted, left = outdated.after_boot(kept, number, state.taken, entries)
-            findings.add_warnings(kept, self._reverted_warning())
             left |= other_jobs.left_to_others(kept, number, entries)
+            self._reverted |= outdated.deleted_guesses(kept, state.taken, entries) - left
+            findings.add_warnings(kept, self._reverted_warning())
             lost = scratch.restore([e for e in entries if e.path not in left], Copies(kept.directory / COPIES), user)
             other_jobs.note_restored(kept, entries)
             lost += scratch.split_links(entries, accesses.since(kept.directory / ACCESSES, number).changed, user)
@@ -200,8 +208,8 @@ class JobFiles:
 
     @property
     def doubts(self) -> list[str]:
-        """The warnings about inputs that :meth:`check` has accepted."""
-        found = self._reverted_warning()
+        """The warnings of the rollback, and about inputs that :meth:`check` has accepted."""
+        found = self._undo_warnings + self._reverted_warning()
         if self._inputs is not None and (points := self._inputs.verdict.unmounted_idle):
             found.append(f"{', '.join(points)} no longer had what was mounted there at its checkpoint; check its results")
         if self._inputs is not None and (sampled := self._inputs.verdict.sampled):
@@ -231,4 +239,4 @@ class JobFiles:
 
     def on_running(self) -> None:
         """Stop verifying, because the restarted job has opened its files."""
-        self._inputs, self._reverted = None, set()
+        self._inputs, self._reverted, self._undo_warnings = None, set(), []

@@ -75,6 +75,7 @@ class Restarter:
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to its last checkpoint", reasons=undone.conflicts)
         log.info("checkpoint %d: %d file(s) rolled back, %d bytes", number, undone.files, undone.bytes)
+        await asyncio.to_thread(self._files.on_undone, undone.warnings or [])
         unwritten = await self._files.resume(number, state)
         await asyncio.to_thread(self._files.check, kept, number, state, unwritten=unwritten)
         await self.start_keeper(img, state)

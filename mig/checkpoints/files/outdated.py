@@ -72,12 +72,8 @@ class Scanner:
 
     def _since_boot(self, w: _Watched) -> list[Entry]:
         """Return the entries whose absence the boot does not explain: a recovery has restored them, or it has not emptied their /tmp."""
-        restored, user = other_jobs.restored(self._kept), user_of(self._kept)
-        inodes = {e.path: e.ino for e in w.entries} | {path: inode for e in w.listings for path, inode in removed.listed_names(e)}
-        with acting_as(user):
-            left = [path for path, inode in inodes.items() if path not in restored and _has_survived(path, inode, user.uid, w.taken)]
-        tops = tuple(top for top in VOLATILE if any(path.startswith(top) for path in left))
-        # A boot may spare some files, and an outdated guess would not come back.
+        restored, tops = other_jobs.restored(self._kept), _not_emptied(self._kept, w.taken, [*w.entries, *w.listings])
+        # A boot may spare some files, and an outdated guess would not come back: see deleted_guesses().
         return [e for e in w.entries if e.path in restored or (e.path.startswith(tops) and not e.is_guess)]
 
     def _store(self, name: str, paths: dict[float, list[bytes]]) -> None:
@@ -111,6 +107,23 @@ class Scanner:
         with acting_as(user_of(self._kept)):
             found = [(e, own_files.lstat(e.path)) for e in entries if not accesses.is_below(e.path, w.renamed)]
         return {e.path for e, st in found if st is None or not (e.resembles(st) or (e.dev, e.ino) in w.written)}
+
+
+def _not_emptied(kept: CheckpointDir, taken: float, manifest: Sequence[Entry]) -> tuple[bytes, ...]:
+    """Return the temporary directories in which the boot has left a file that the checkpoint of the time ``taken`` knows."""
+    restored, user = other_jobs.restored(kept), user_of(kept)
+    inodes = {e.path: e.ino for e in manifest if e.ino and is_volatile(e.path)}
+    inodes |= {path: inode for e in manifest if e.use == LISTING for path, inode in removed.listed_names(e)}
+    with acting_as(user):
+        left = [path for path, inode in inodes.items() if path not in restored and _has_survived(path, inode, user.uid, taken)]
+    return tuple(top for top in VOLATILE if any(path.startswith(top) for path in left))
+
+
+def deleted_guesses(kept: CheckpointDir, taken: float, manifest: Sequence[Entry]) -> set[bytes]:
+    """Return the files that may be the job's, and that are missing although the boot has not emptied their /tmp."""
+    missing = [e.path for e in manifest if e.is_guess and not os.path.lexists(e.path)]
+    tops = _not_emptied(kept, taken, manifest) if missing else ()
+    return {path for path in missing if path.startswith(tops)}
 
 
 def _has_survived(path: bytes, inode: int, uid: int, taken: float) -> bool:

@@ -69,11 +69,26 @@ class Version:
     """The file's size before the guest's first change in this generation."""
     left: r.Contents
     old: list[r.Old] = field(default_factory=list)
+    mtime: int = 0
+    """The file's mtime before that change."""
+    is_write_only: bool = False
+    """Whether the guest has written, and only through descriptors that cannot read."""
 
     @property
     def is_unwritten(self) -> bool:
         """Whether the guest is known not to have changed the contents."""
         return bool(self.left.state) and not self.old and not self.left.end and self.left.size == self.size
+
+
+def is_decisive(versions: Sequence[Version]) -> bool:
+    """Return whether :func:`matches` finds every write that matters: it covers all blocks, or the guest has only extended an output."""
+    if not (written := [v for v in versions if not v.is_unwritten]) or versions[-1].left.end:
+        return False
+    if all(v.is_write_only and not v.old for v in written):
+        return True
+    end = down(min(v.size for v in versions))
+    saved = [(down(p.offset), min(end, up(p.offset + p.size))) for v in versions for p in v.old]
+    return sum(b - a for a, b in _chunks(saved)) == end
 
 
 def matches(fd: int, size: int, versions: Sequence[Version], data: Callable[[int], int]) -> bool:

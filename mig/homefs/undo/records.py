@@ -40,6 +40,10 @@ OTHERS = Struct("=I")  # the last field of SLOT
 UNCHANGED_AT, SHARED_AT = SLOT.size, SLOT.size + 1  # a byte each: the rest of Seen, which is set without a lock
 RIGHTS_AT = SLOT.size + 2  # a byte: 1 if the guest has tried to change the file's mode, owner or extended attributes
 OPEN_AT = SLOT.size + 3  # a byte: 1 if another process may have had the file open for writing at the guest's last write
+WRITERS_AT = SLOT.size + 4  # a byte: WRITE_ONLY and READ_WRITE, for the descriptors through which the guest has written
+WRITE_ONLY, READ_WRITE = 1, 2
+CHANGED, TOUCHED, ATTRIBUTES = 1, 2, 4
+"""Bits of :attr:`Seen.others`: the contents or entries have changed; only timestamps suggest so; mode, owner or extended attributes."""
 CONTENTS, CHANGE, XATTRS = Struct("=7Q"), Struct("=6Q"), Struct("=Q")  # Contents, and its two parts
 LOCAL, REMOTE = 1, 2
 CLOSED, GRANTED, UNKNOWN = 1, 2, -1
@@ -173,22 +177,34 @@ class Seen(NamedTuple):
     uid: int = 0
     gid: int = 0
     others: int = 0
-    """1 if another process changed the file between two changes of the guest."""
+    """What other processes did to the file between two changes of the guest: ``CHANGED``, ``TOUCHED``, ``ATTRIBUTES``."""
     unchanged: int = 0
     """1 if no request has changed the file, because all were refused."""
     shared: int = 0
     """1 if another process may have written to the file (:mod:`mig.homefs.undo.writer.other_writers`)."""
+    rights: int = 0
+    """See ``RIGHTS_AT``."""
+    writers: int = 0
+    """See ``WRITERS_AT``; 0 in older logs."""
 
     @classmethod
     def at(cls, slots: bytes | bytearray, slot: int) -> Seen:
         """Decode slot number ``slot`` from the contents of the file ``seen``."""
         its = bytes(slots[slot * SLOT_SIZE : (slot + 1) * SLOT_SIZE]).ljust(SLOT_SIZE, b"\0")
-        return cls._make((*SLOT.unpack_from(its), its[UNCHANGED_AT], its[SHARED_AT]))
+        return cls._make((*SLOT.unpack_from(its), its[UNCHANGED_AT], its[SHARED_AT], its[RIGHTS_AT], its[WRITERS_AT]))
+
+    @property
+    def until(self) -> int:
+        """The latest timestamp that the guest's changes may have given to the file."""
+        return self.busy + BUSY_NS if self.busy else self.done
 
     def is_changed(self, ctime: int, mtime: int, links: int) -> bool:
         """Return whether the timestamps show that another process has changed the file.  A changed link count alone does not count."""
-        until = self.busy + BUSY_NS if self.busy else self.done
-        return bool(self.others) or (ctime > until and (links == self.links or until < mtime <= ctime))
+        return bool(self.others) or (ctime > self.until and (links == self.links or self.until < mtime <= ctime))
+
+    def may_be_written(self, mtime: int) -> bool:
+        """Return whether a change that :meth:`is_changed` has found may be a write, and not only one of metadata."""
+        return bool(self.others & (CHANGED | TOUCHED) or self.shared) or mtime > self.until
 
 
 class Contents(NamedTuple):

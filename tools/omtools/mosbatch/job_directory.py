@@ -95,12 +95,14 @@ class RunDirectory:
         numbers = (file.name.removeprefix(_PERIODIC) for file in self.path.glob(f"{_PERIODIC}*"))
         number = max((int(n) for n in numbers if n.isdigit()), default=0)
         last = self._file(number) if number else directory / RESUMED
+        doubts = ""
         if number not in marks:
             reasons = ["not all of its changes to files were logged, for example because the disk was full"]
         elif not last.exists() and not (self.path / "0").exists():  # only the job's first run has this mark
             reasons = [f"{last} is missing"]
         else:
-            reasons = from_replica.roll_back(str(self.path), number).conflicts
+            undone = from_replica.roll_back(str(self.path), number)
+            reasons, doubts = undone.conflicts, "".join(f"; {doubt}" for doubt in undone.doubts)
         if reasons and not (force and last.exists()):
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
             hint = f"to start anew, remove {directory} and the job's results"
@@ -108,10 +110,10 @@ class RunDirectory:
             raise CannotMove(refused, reasons=reasons[:_NAMED] + more, hint=hint)
         os.sync()
         if not last.exists():
-            return "its last run was interrupted before its first checkpoint; its changes to files were undone"
+            return f"its last run was interrupted before its first checkpoint; its changes to files were undone{doubts}"
         last.rename(directory / READY)
         mosctl_export.sync(directory)
-        return f"its last run was interrupted; its files were {'NOT ' if reasons else ''}rolled back to its last checkpoint"
+        return f"its last run was interrupted; its files were {'NOT ' if reasons else ''}rolled back to its last checkpoint{doubts}"
 
     def _file(self, number: int) -> Path:
         return self.path / f"{_PERIODIC}{number}"

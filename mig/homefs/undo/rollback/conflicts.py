@@ -11,7 +11,7 @@ from collections.abc import Callable
 from mig.homefs.undo import checksum, files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
-from mig.homefs.undo.rollback import rights, volatile_dirs
+from mig.homefs.undo.rollback import doubts, rights, volatile_dirs
 from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Step, path_of
 from mig.homefs.undo.rollback.progress import RETAINED, Checked
@@ -40,6 +40,12 @@ class ConflictCheck:
                 self._steps.setdefault(step.record.key, []).append(step)
         self._changed_in = {name[0] for step in history.steps for name, _ in step.named}
         self.checked: Checked = {}
+        self._overridden: dict[bytes, os.stat_result] = {}
+
+    def warnings(self, *, watched: bool) -> list[str]:
+        """Return the warnings about others' changes that :meth:`conflicts` has accepted.  ``watched``: any writer would be known."""
+        unproven = [] if watched else [path_of(*name) for name, key in self._history.names.items() if key in self._history.unproven]
+        return doubts.describe_overridden(self._overridden) + doubts.describe_unproven(unproven)
 
     def retainable(self) -> list[bytes]:
         """Return the paths of directories and empty files that the guest created and that must stay if another process has them open."""
@@ -59,6 +65,7 @@ class ConflictCheck:
                         st = self._tree.look(place, name)
                         if st is not None and (st.st_dev, st.st_ino) == key and not st.st_size:
                             why, self.checked[key] = "", RETAINED
+                            self._overridden.pop(path_of(place, name), None)
                 except OSError as e:
                     found.setdefault(place.path(), f"it is not where the guest knew it: {e.strerror}")
                 else:
@@ -91,9 +98,18 @@ class ConflictCheck:
                 return ""
             if self._history.is_changed(key, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink, st.st_size):
                 return CHANGED
-            if self._history.contents[key].state and self._has_other_attributes(key, fd):
-                return _PERMISSIONS
+            is_touched = self._history.is_touched(key, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink)
+            if is_touched and ((place, name) in self._empty or self._is_recreated(key, fd)):
+                return CHANGED
+            if key in self._history.masked or self._has_other_attributes(key, fd):
+                lacks = any(s.record.mode & ~st.st_mode & stat.S_IRWXU for s in self._steps.get(key, ()) if isinstance(s.record, r.Found))
+                if lacks or key in self._history.reset:
+                    self._overridden[path_of(place, name)] = st
             return self._of_contents(key, fd) if stat.S_ISREG(st.st_mode) else ""
+
+    def _is_recreated(self, key: Key, fd: int) -> bool:
+        """Return whether another file has got the inode number since the guest's last change."""
+        return self._history.contents[key].state != r.REMOTE and (libc.birth_time_of(fd) or 0) > self._history.left[key].until
 
     def _of_deleted(self, key: Key, kept: str, path: bytes) -> str:
         """Return the conflict for a deleted file, or "".  A process that had it open may have kept writing."""
@@ -134,10 +150,8 @@ class ConflictCheck:
         return ""
 
     def _has_other_attributes(self, key: Key, fd: int) -> bool:
-        st, left, xattrs = os.stat(fd), self._history.left[key], self._history.contents[key].xattrs
-        if left.busy or not left.mode:
-            return False
-        return (left.mode, left.uid, left.gid) != (st.st_mode, st.st_uid, st.st_gid) or xattrs not in (0, r.xattr_digest(files.xattrs(fd)))
+        st, xattrs = os.stat(fd), files.xattrs(fd) if self._history.contents[key].xattrs else {}
+        return self._history.has_other_attributes(key, st.st_mode, st.st_uid, st.st_gid, xattrs)
 
     def _of_directory(self, place: Directory) -> dict[bytes, str]:
         history, st = self._history, os.stat(fd := self._tree.fd(place))
@@ -159,14 +173,19 @@ class ConflictCheck:
                 return {place.path(): "the job's user may not write to it"}
         if (left := history.left.get(key)) is None:
             return {}
-        if self._has_other_attributes(key, fd):
-            if may_stay:
+        if (differs := self._has_other_attributes(key, fd)) or key in history.masked:
+            lacks = left.mode & ~st.st_mode & stat.S_IRWXU
+            if may_stay and not lacks:
                 history.staying.add(place)
-            elif place in history.made or place in history.set_attributes:
+            elif differs and place in history.set_attributes and place not in history.made:
                 return {place.path(): _PERMISSIONS}
+            elif lacks or place in history.made or place in history.set_attributes:
+                self._overridden[place.path()] = st
+                if place in history.made:
+                    return {}
             else:
                 history.others_attributes.add(place)
-        if history.is_changed(key, st.st_ctime_ns, st.st_mtime_ns, left.links, 0):
+        if history.is_touched(key, st.st_ctime_ns, st.st_mtime_ns, left.links):
             history.busy.add(place)
             history.staying |= {place} if may_stay else set()
         return {}

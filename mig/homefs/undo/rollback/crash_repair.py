@@ -250,12 +250,12 @@ class _Repair:
         done = (was := r.Seen.at(g.slots, slot)).done
         if later and later[0] < mtime <= ctime and not r.is_directory(mode):
             return  # written after the next mark, by somebody of whom that generation knows nothing
-        if ctime in self._unsettled or ctime <= done:
+        if not later and not was.may_be_written(mtime) and done < ctime < self._unsettled.start and not r.is_directory(mode):
+            _left(g, slot, ctime, links, was.mode, was.uid, was.gid)  # another's change of metadata, while writers were watched
+        elif ctime in self._unsettled or ctime <= done:
             is_fixed = (g.number, slot) in self._same_rights and was.mode
             if is_fixed and (was.mode & ~_SET_ID, was.uid, was.gid) != (mode & ~_SET_ID, uid, gid):
                 mode, uid, gid = was.mode, was.uid, was.gid
-                if not r.is_directory(mode):  # a directory keeps another's attributes
-                    r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
 
 
@@ -273,7 +273,7 @@ def _discard_checksums(slots: list[tuple[_Torn, int]]) -> None:
         if (contents := r.Contents.at(g.sums, slot)).state:
             r.CONTENTS.pack_into(g.sums, slot * r.SLOT_SIZE, *(contents._replace(xattrs=0) if shared else r.Contents()))
         elif r.Seen.at(g.slots, slot).shared:
-            r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
+            r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, r.CHANGED)
 
 
 def _left(g: _Torn, slot: int, done: int, links: int, mode: int, uid: int, gid: int) -> None:

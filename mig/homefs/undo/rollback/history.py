@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from mig.homefs.undo import records as r
-from mig.homefs.undo.checksum import Version
+from mig.homefs.undo.checksum import Version, is_decisive
 from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.kernel import timestamps
@@ -99,6 +99,12 @@ class History:
         """Directories whose mode, owner or extended attributes the guest may have changed."""
         self.others_attributes: set[Directory] = set()
         """Directories whose attributes only others have changed.  The rollback leaves those attributes alone."""
+        self.reset: set[Key] = set()
+        """Files whose attributes the rollback resets, because the guest has set them, or has created or deleted the file."""
+        self.masked: set[Key] = set()
+        """Files whose attributes others had changed before the guest's last change."""
+        self.unproven: set[Key] = set()
+        """Files with a new ctime, for which :meth:`is_changed` had to rely on the mtime and the watch for other writers."""
         self.settled: r.Record | None = None
         """A record to append to the newest generation, stating whether its last change took place."""
         self._new = set[Key]()
@@ -126,9 +132,12 @@ class History:
         for n, record in enumerate(done):
             step = Step(generation, record)
             if isinstance(record, r.Found):
-                step.refused = bool(seen(record.slot).unchanged and not seen(record.slot).busy)
+                step.refused = bool((left := seen(record.slot)).unchanged and not left.busy)
+                if not step.refused and _sets_attributes(record, left, contents(record.slot)):
+                    self.reset.add(record.key)
                 if stat.S_ISREG(record.mode) and not step.refused:
-                    step.version = versions[record.slot] = Version(generation, record.size, contents(record.slot))
+                    step.version = versions[record.slot] = Version(generation, record.size, contents(record.slot), mtime=record.mtime)
+                    step.version.is_write_only = left.writers == r.WRITE_ONLY
                     is_same = record.key not in slots and (record.key in self.left or record.path.startswith(self._own))
                     self.versions[record.key] = [*(self.versions.get(record.key, ()) if is_same else ()), step.version]
             elif isinstance(record, r.Old) and record.slot in versions:
@@ -137,6 +146,7 @@ class History:
                 assert make is not None
                 self.versions[record.key] = [Version(generation, 0, contents(record.slot))]
                 self.kept.pop(record.key, None)
+                self.masked.discard(record.key)
                 self._made(make, record.key, record.slot)
             elif isinstance(record, r.NAMES) and look is not None and n == names[-1] and not self._was_done(done, n, look, handle):
                 self.settled = r.Failed()
@@ -164,6 +174,8 @@ class History:
         named = set(self.names.values())
         self.contents |= {key: contents(slot) for key, slot in slots.items()}
         self.left |= {key: seen(slot) for key, slot in slots.items()}
+        self.masked |= {key for key in slots if self.left[key].others & r.ATTRIBUTES}
+        self.reset |= self._new | self.kept.keys()
         self.left = {key: state for key, state in self.left.items() if key in named or r.is_directory(state.mode)}
 
     def _was_done(self, records: list[r.Record], n: int, look: Look, handle: Callable[[bytes], bytes]) -> bool:
@@ -234,6 +246,9 @@ class History:
         self.conflicts.setdefault(path_of(place, name), why)
 
     def _found(self, step: Step, found: r.Found) -> None:
+        before = self.left.get(found.key)
+        if before is not None and self.has_other_attributes(found.key, found.mode, found.uid, found.gid, found.xattrs):
+            self.masked.add(found.key)
         if r.is_directory(found.mode):
             step.place = self._directories[found.slot] = self.root.at(found.path)
             if found.held != r.UNKNOWN and found.held & r.CLOSED:
@@ -251,9 +266,14 @@ class History:
             return  # or it was deleted before, and is still open
         self._must_be(step.place, step.name, found.key)
         self.names[step.place, step.name] = found.key
-        before = self.left.get(found.key)
         if before is not None and self.is_changed(found.key, found.ctime, found.mtime, found.links, found.size, found_now=True):
             self._conflict(step.place, step.name, "somebody else has changed it")
+
+    def has_other_attributes(self, key: Key, mode: int, uid: int, gid: int, xattrs: dict[bytes, bytes]) -> bool:
+        """Return whether these attributes are known to differ from those that the guest has left."""
+        if (left := self.left[key]).busy or not left.mode:
+            return False
+        return (left.mode, left.uid, left.gid) != (mode, uid, gid) or self.contents[key].xattrs not in (0, r.xattr_digest(xattrs))
 
     def names_of_files(self) -> dict[Key, set[Name]]:
         """Return, for each file, all names under which the guest has used it."""
@@ -268,9 +288,9 @@ class History:
         return out
 
     def is_changed(self, key: Key, ctime: int, mtime: int, links: int, size: int, *, found_now: bool = False) -> bool:
-        """Return whether size or timestamps show that another process has changed a file since the guest did.
+        """Return whether size or timestamps show that another process has changed a file's contents since the guest did.
 
-        ``found_now``: the values come from the version that was added last.
+        ``found_now``: the values come from the version that was added last.  What the checksum can decide is left to it.
         """
         left, contents = self.left[key], self.contents[key]
         versions = self.versions.get(key, [])[: -1 if found_now else None] if stat.S_ISREG(left.mode) else []
@@ -279,8 +299,24 @@ class History:
                 return True
             if not size and all(v.is_unwritten and not v.size for v in versions) and key not in self._new:
                 return False  # it has been empty all the time: a lock file, which all open with O_TRUNC
-        if left.others or contents.state == r.REMOTE:
-            return bool(left.others)
+        if not self.is_touched(key, ctime, mtime, links):
+            return False
+        if left.others & r.CHANGED:
+            return True
+        if not contents.state or not all(v.left.state for v in versions):  # nothing would show a write that restores the mtime
+            return bool(left.others & r.TOUCHED) or self._is_later(left._replace(others=0), ctime, mtime, links)
+        if contents.state == r.REMOTE or is_decisive(versions):
+            return False
+        self.unproven |= {key} if size and versions else set()
+        keeps_mtime = bool(size and versions) and all(v.is_unwritten for v in versions)
+        return left.may_be_written(mtime) or (keeps_mtime and mtime != versions[-1].mtime)
+
+    def is_touched(self, key: Key, ctime: int, mtime: int, links: int) -> bool:
+        """Return whether timestamps show that another process has changed a file or directory in any way since the guest did."""
+        left = self.left[key]
+        return bool(left.others) or (self.contents[key].state != r.REMOTE and self._is_later(left, ctime, mtime, links))
+
+    def _is_later(self, left: Seen, ctime: int, mtime: int, links: int) -> bool:
         return left.is_changed(ctime, mtime, links) and not any(a <= timestamps.latest(ctime) and ctime <= b for a, b in self._restored)
 
     def transient(self) -> set[Name]:
@@ -358,6 +394,15 @@ class History:
         replaced = rename.replaced or NOTHING
         self._lead(step, (step.place, rename.name), rename.key, replaced if rename.exchange else NOTHING)
         self._lead(step, (into, rename.new_name), replaced, rename.key)
+
+
+def _sets_attributes(found: r.Found, left: Seen, contents: r.Contents) -> bool:
+    """Return whether the guest may have changed a file's mode, owner or extended attributes.  Logs of version 0.1 cannot tell."""
+    if left.rights or found.held == r.UNKNOWN:
+        return True
+    if found.mode & (stat.S_ISUID | stat.S_ISGID) or b"security.capability" in found.xattrs:  # a write clears them
+        return True
+    return (left.mode, left.uid, left.gid) != (found.mode, found.uid, found.gid) or contents.xattrs not in (0, r.xattr_digest(found.xattrs))
 
 
 def path_of(place: Directory, name: bytes) -> bytes:

@@ -132,18 +132,18 @@ RETAINED = (-1, -1)
 """The value in :data:`Checked` for an empty file that stays for others (:mod:`.retained_dirs`)."""
 
 
-def note_checked(directory: str, files: Checked, stopped: str = "") -> None:
+def note_checked(directory: str, files: Checked, stopped: str = "", warnings: Iterable[str] = ()) -> None:
     """Store the result of the conflict check for a resumed rollback.  ``stopped`` is the reason why it must not resume."""
-    write_atomically(f"{directory}/checked", msgpack.packb((list(files.items()), os.fsencode(stopped))))
+    write_atomically(f"{directory}/checked", msgpack.packb((list(files.items()), os.fsencode(stopped), *warnings)))
 
 
-def checked(directory: str) -> tuple[Checked, str]:
+def checked(directory: str) -> tuple[Checked, str, list[str]]:
     """Return what :func:`note_checked` has stored."""
     try:
-        files, stopped = msgpack.unpackb(Path(directory, "checked").read_bytes(), use_list=False)
+        files, stopped, *warnings = msgpack.unpackb(Path(directory, "checked").read_bytes(), use_list=False)
     except FileNotFoundError:
-        return {}, ""
-    return dict(files), os.fsdecode(stopped)
+        return {}, "", []
+    return dict(files), os.fsdecode(stopped), warnings
 
 
 def _forget_checked(directory: str) -> None:

@@ -44,17 +44,18 @@ class Result:
     files: int = 0
     bytes: int = 0
     doubts: list[str] = field(default_factory=list)
-    """What the rollback may have destroyed after a power failure (:func:`mig.homefs.undo.rollback.crash_repair.repair`)."""
+    """Warnings about others' changes that the rollback has, or may have, removed (:mod:`mig.homefs.undo.rollback.doubts`)."""
 
 
 def undo(
-    directory: str, to: int, *, user: User = ROOT, root: str = "/", lasting: bool = False, trust: bool = False, booted: bool = False
-) -> Result:
+    directory: str, to: int, *, user: User = ROOT, root: str = "/", lasting: bool = False, trust: bool = False, booted: bool = False,
+    watched: bool = False,
+) -> Result:  # fmt: skip
     """Undo all changes since the mark ``to``, leaving its generation empty.  Needs root.  Raises ``OSError``; calling it again resumes.
 
     ``user`` is the guest's user, ``root`` the tree that the guest sees.  ``lasting``: keep the log until the restored files are on disk.
     ``trust``: undo what is left of a damaged log.  ``booted``: home has rebooted since the guest ran, so skip what the boot removed from
-    /tmp (:mod:`mig.homefs.undo.rollback.volatile_dirs`).
+    /tmp (:mod:`mig.homefs.undo.rollback.volatile_dirs`).  ``watched``: the writer of the newest generation still watches for other writers.
     """
     directory = os.path.realpath(directory)
     begun = progress.begun(directory)
@@ -80,17 +81,18 @@ def undo(
             history, why = read_history(directory, numbers, user, look)
             if booted and not why:
                 why = _moved_in(directory, numbers, user, look)
-            if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user):
+            watched = watched and numbers == [to]
+            if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user, watched=watched):
                 return Result(found)
             if found := _split(directory, numbers, history, user, booted=booted):
                 return Result(found)
             if history.settled is not None:
                 _settle(directory_of(directory, numbers[-1]), history.settled)
         held.callback((steps := Progress(directory, to)).close)
+        checked, stopped, result.doubts = progress.checked(directory)
         if steps.steps != progress.FINISHED:
             if begun is not None:
                 history, _ = read_history(directory, numbers, user, None)
-            checked, stopped = progress.checked(directory)
             if stopped:
                 return Result([stopped])
             work = Rollback(directory, history, tree, steps, data, checked, _lost_s(directory, to, history))
@@ -100,7 +102,7 @@ def undo(
             except ConcurrentWrite as e:
                 progress.note_checked(directory, {}, stopped := f"{e}; some of the job's other files are put back already")
                 return Result([stopped])
-            result = Result([], work.files, work.bytes)
+            result.files, result.bytes = work.files, work.bytes
             renumbering.note(directory, {now[0] for now in steps.again.values()}, (place.path() for place in history.directories), user)
             if lasting:
                 _write_out(history, os.stat(directory).st_dev)
@@ -118,12 +120,12 @@ def _data(directory: str, held: contextlib.ExitStack, number: int) -> int:
     return fd
 
 
-def _check(directory: str, check: ConflictCheck, user: User) -> list[str]:
+def _check(directory: str, check: ConflictCheck, user: User, *, watched: bool) -> list[str]:
     in_use = retained_dirs.in_use(check.retainable())
     with acting_as(user):
         found = check.conflicts(in_use)
     if not found:
-        progress.note_checked(directory, check.checked)
+        progress.note_checked(directory, check.checked, warnings=check.warnings(watched=watched))
     return found
 
 

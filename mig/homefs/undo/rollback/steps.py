@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import stat
 from collections.abc import Callable
 
 from mig.homefs.undo import files
@@ -189,4 +190,7 @@ class Rollback:
             if v is not None and not v.is_unwritten and (v.old or st.st_size != v.size):
                 self.bytes += files.write_back(fd, v.size, v.old, self._data(v.generation), granted=bool(step.held & r.GRANTED))
             is_others = os.stat(fd).st_size != found.size if v is not None else not step.name and step.place in self._history.busy
+            if step.name and found.key not in self._history.reset:  # others' changes stay, but the guest needs its access again
+                mode = st.st_mode | (found.mode & stat.S_IRWXU if v is not None else 0)
+                found = found._replace(mode=mode, uid=st.st_uid, gid=st.st_gid, xattrs=files.xattrs(fd))
             files.set_attributes(fd, found, times=not is_others)

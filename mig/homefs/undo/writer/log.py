@@ -27,7 +27,7 @@ from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.rollback import progress, retained_dirs
 from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import ROOT, User
-from mig.homefs.undo.writer import copy_on_write, durable
+from mig.homefs.undo.writer import copy_on_write, durable, other_changes
 from mig.homefs.undo.writer.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
 from mig.homefs.undo.writer.other_writers import SharedFlags
 from mig.homefs.undo.writer.replica import Replica
@@ -164,7 +164,7 @@ class UndoLog:
         self._syncer.invalidate()
         with self._settling:
             durable.forget(self.directory)
-            done = undo(self.directory, to, user=user, root=self._root)
+            done = undo(self.directory, to, user=user, root=self._root, watched=self.on)
             if not done.conflicts:
                 self._remove([n for n in self._numbers() if n > to])
                 if to in self._kept:  # its empty log stays until the next is there, for which there may be no room
@@ -334,37 +334,31 @@ class UndoLog:
         with file.lock:
             if not file.changing:
                 if self.replica is not None and noting is not None and self.replica.is_resized(file, fd):
-                    self._others(noting, file)
-                if not exclusive or exclusive != file.exclusive_generation:
-                    self._look_for_others(file, fd)
+                    self._note_others(file, r.CHANGED)
+                if noting is not None and (not exclusive or exclusive != file.exclusive_generation):
+                    self._note_others(file, other_changes.of_contents(file, fd))
                     file.exclusive_generation = exclusive
                 file.times[0] = time.time_ns()
             file.changing += 1
 
-    def _look_for_others(self, file: File, fd: int) -> None:
-        if file.others or file.contents.remote or (noting := self._active) is None:
-            return
-        st = os.stat(fd)
-        resized = stat.S_ISREG(st.st_mode) and st.st_size != file.contents.size
-        if resized or Seen(0, file.times[1], file.links).is_changed(st.st_ctime_ns, st.st_mtime_ns, st.st_nlink):
-            self._others(noting, file)
-
     def check_attributes(self, file: File, fd: int) -> None:
         """Detect attribute changes by other processes before the guest's own change masks them, and record that it makes one."""
         if (noting := self._active) is not None and not (file.new or file.seen[r.RIGHTS_AT]):
-            file.seen[r.RIGHTS_AT] = 1  # after a power failure, a new mode without this is another's
+            file.seen[r.RIGHTS_AT] = 1  # without this, a rollback takes a new mode for another's
             try:
                 noting.sync_seen()
             except OSError as e:
                 self.failed(e)
-        if (noting := self._active) is not None and file.attributes[0] and not file.others:
-            st = os.stat(fd)
-            if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):
-                self._others(noting, file)
+            if self.replica is not None:
+                self.replica.tick()
+        if self._active is not None:
+            self._note_others(file, other_changes.of_attributes(file, fd))
 
-    def _others(self, noting: Generation, file: File) -> None:
-        file.others = 1
-        r.OTHERS.pack_into(file.seen, r.SLOT.size - r.OTHERS.size, 1)
+    def _note_others(self, file: File, bits: int) -> None:
+        if not bits & ~file.others or (noting := self._active) is None:
+            return
+        file.others |= bits
+        r.OTHERS.pack_into(file.seen, r.SLOT.size - r.OTHERS.size, file.others)
         try:
             noting.sync_seen()
         except OSError as e:
@@ -438,8 +432,8 @@ class UndoLog:
             try:
                 slot, st = noting.slot(), os.stat(fd)
                 seen = Seen(0, max(time.time_ns(), st.st_ctime_ns), st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
-                self._is_remote(key, fd)
-                file = self._file(noting, key, slot, seen, 0, 0, new=True)
+                xattrs = 0 if self._is_remote(key, fd) or not stat.S_ISREG(st.st_mode) else r.xattr_digest(files.xattrs(fd))
+                file = self._file(noting, key, slot, seen, 0, xattrs, new=True)
                 noting.append(r.New(slot, key, self._handle(key, fd)))
                 self.files[key] = file
                 if stat.S_ISREG(st.st_mode):

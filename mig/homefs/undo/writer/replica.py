@@ -102,7 +102,7 @@ class Replica:
 
     def is_resized(self, file: File, fd: int) -> bool:
         """Return whether another machine has changed the size of a remote file.  Checks once per lease, because NFS flushes for it."""
-        if not file.contents.remote or file.others or file.slot in self._compared:
+        if not file.contents.remote or file.others & r.CHANGED or file.slot in self._compared:
             return False
         self._compared.add(file.slot)
         return stat.S_ISREG((st := os.stat(fd)).st_mode) and st.st_size != file.contents.size

@@ -69,6 +69,7 @@ class UndoLayer:
             return self._o.write(q)
         data, exclusive = q.body[p.READ_IN.size : p.READ_IN.size + size], self._exclusive_generation(f.key)
         with file.contents.lock:
+            file.seen[r.WRITERS_AT] |= r.WRITE_ONLY if f.flags & os.O_ACCMODE == os.O_WRONLY else r.READ_WRITE
             if file.shared != (not exclusive):
                 log.writers.before_write(f.key, file, f.fd, shared=not exclusive)
             if f.flags & os.O_APPEND and not flags & p.WRITE_CACHE:

@@ -68,6 +68,14 @@ def test_after_the_boot(top: Path, tmp_survives: bool) -> None:
         assert os.listdir(top) == ["used"] and removed == [bytes(near)] and str(used) in warnings
 
 
+@pytest.mark.parametrize("tmp_survives", [False, True])
+def test_a_guess_that_was_deleted_after_the_boot_comes_back_with_a_warning(top: Path, tmp_survives: bool) -> None:
+    guess = Entry(bytes(top / "guess"), stat.S_IFLNK, 0, 1, 1, 1, 0, 0, USED, target=b"x", is_guess=True)
+    directory = Entry.of(bytes(top), top.stat())
+    removed, warnings = recover(saved("an earlier boot", [directory if tmp_survives else dataclasses.replace(directory, ino=1), guess]))
+    assert os.listdir(top) == ["guess"] and not removed and (guess.name in warnings) == tmp_survives
+
+
 def test_after_the_job_has_written_to_it(home: Home, host: Host, top: Path) -> None:
     for name in (names := ("deleted by others", "deleted by the job", "written")):
         (top / name).write_text("old")

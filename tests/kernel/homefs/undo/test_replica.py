@@ -180,3 +180,11 @@ def test_a_job_that_another_node_has_taken_over_changes_nothing(job: Job) -> Non
     (job.replica.parent / "owner").write_text("another")
     job.start('assert fails(os.unlink, "old") == fails(os.truncate, "log", 0) == fails(os.mkdir, "new") == "EIO"').end()
     assert job.home.ask("undo", to=1)["conflicts"] == ["another run has taken the job over"] and picture(str(job.tree)) == before
+
+
+@both_kinds
+def test_the_jobs_last_chmod_is_not_taken_for_anothers(job: Job) -> None:
+    before = job.mark(1)
+    job.start('open("log", "ab", 0).write(b"more"); os.chmod("old", 0o600)').end()
+    job.crash()
+    assert job.roll_back(1) == [] and picture(str(job.tree)) == before

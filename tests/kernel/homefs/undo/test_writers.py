@@ -161,7 +161,7 @@ def test_a_chmod_between_the_jobs_writes(s: Scene) -> None:
         f.write(b"job")
         s.f.chmod(0o600)
         f.write(b"job")
-    assert len(s.undo()) == 1 and s.f.stat().st_mode & 0o777 == 0o600
+    assert s.undo() == [] and s.f.read_bytes() == OLD and s.f.stat().st_mode & 0o777 == 0o600
 
 
 def test_a_write_while_files_are_put_back(s: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,10 +191,8 @@ def test_a_chmod_just_before_a_power_failure(s: Scene, who: str) -> None:
     before = s.f.stat().st_mode
     s.write(b"job", 98)
     os.chmod(s.f if who == "other" else f"{s.job}/f", 0o600)
-    if who == "other":
-        s.refuses(power=True)
-    else:
-        assert s.undo(power=True) == [] and s.f.stat().st_mode == before
+    assert s.undo(power=True) == [] and s.f.read_bytes() == OLD
+    assert s.f.stat().st_mode == (0o100600 if who == "other" else before)
 
 
 def test_a_write_before_a_power_failure_with_two_marks(s: Scene) -> None:
