@@ -117,7 +117,7 @@ def _cancel(placeholder: socket.socket) -> None:
         print("interrupted; waiting for the recovery to stop", file=sys.stderr)
 
 
-def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
+def _fork_placeholder(again: Callable[[], dict[str, Any]], wanted: int, ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
     """Fork a placeholder process with PID ``wanted`` (0: any). Return its PID, and a socket at whose close it exits.
 
     ``again`` resets the next PID before each retry. The last attempt takes any PID: the wanted one may be in use as the ID of a process
@@ -131,7 +131,7 @@ def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, 
             return pid, link
         link.close()
         os.waitpid(pid, 0)
-        again()
+        wanted = int(again()["pid"])  # 0 once another process has it
 
 
 def _fork_once(ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:

@@ -81,7 +81,7 @@ class Copies:
 
     def _describe(self, doubt: Doubt) -> str:
         what = "what another process wrote to" if doubt.is_write else "another process's change of the mode or owner of"
-        before = _describe_attributes(doubt.st)
+        before = f"it {_describe_attributes(doubt.st)}"
         if copy := self._copies.get(doubt.path):
             before += f", and its contents are kept in {copy}"
         return f"the rollback may have removed {what} {os.fsdecode(doubt.path)} just before the power failure; {before}"
@@ -89,17 +89,23 @@ class Copies:
 
 def describe_overridden(found: dict[bytes, os.stat_result]) -> list[str]:
     """Return the warnings for files, given by path with their state before the rollback, that lose attributes which others have set."""
+    groups: dict[str, list[bytes]] = {}
+    for path, st in found.items():
+        groups.setdefault(_describe_attributes(st), []).append(path)
     what = "the rollback has removed another process's change of the permissions or attributes of"
-    lines = [f"{what} {path.decode(errors='replace')}; {_describe_attributes(found[path])}" for path in sorted(found)[:_NAMED]]
-    return lines + [f"{what} {len(found) - _NAMED} more file(s)"] * (len(found) > _NAMED)
+    lines = [f"{what} {_names(paths)}; {'each' if paths[1:] else 'it'} {had}" for had, paths in sorted(groups.items())]
+    return lines[:_NAMED] + [f"{what} further files"] * (len(lines) > _NAMED)
 
 
 def describe_unproven(paths: list[bytes]) -> list[str]:
     """Return the warning, if any, for files in which a change of metadata may hide a write."""
-    names = ", ".join(path.decode(errors="replace") for path in sorted(paths)[:_NAMED])
+    return [f"another process has changed the metadata of {_names(paths)}; if it has also written there, rerun the job"] if paths else []
+
+
+def _names(paths: list[bytes]) -> str:
     more = f" and {len(paths) - _NAMED} more" if paths[_NAMED:] else ""
-    return [f"another process has changed the metadata of {names}{more}; if it has also written there, rerun the job"] if paths else []
+    return ", ".join(path.decode(errors="replace") for path in sorted(paths)[:_NAMED]) + more
 
 
 def _describe_attributes(st: os.stat_result) -> str:
-    return f"it had mode {stat.S_IMODE(st.st_mode):04o} and owner {st.st_uid}:{st.st_gid}"
+    return f"had mode {stat.S_IMODE(st.st_mode):04o} and owner {st.st_uid}:{st.st_gid}"

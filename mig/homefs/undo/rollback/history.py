@@ -168,8 +168,9 @@ class History:
             if isinstance(step.record, r.Found) and (step.held & r.CLOSED or step.record.path.startswith(self._own)):
                 step.place.closed.add(step.name)
             if isinstance(found := step.record, r.Found) and r.is_directory(found.mode) and not step.refused:
-                left, was = seen(found.slot), (0, found.mode, found.uid, found.gid, r.xattr_digest(found.xattrs))
-                if (left.busy, left.mode, left.uid, left.gid, contents(found.slot).xattrs) != was:
+                left, its = seen(found.slot), contents(found.slot)
+                # rsync sets what is there already, which is no reason for a conflict
+                if _sets_attributes(found, left._replace(rights=0) if its.xattrs and not left.busy else left, its):
                     self.set_attributes.add(step.place)
         named = set(self.names.values())
         self.contents |= {key: contents(slot) for key, slot in slots.items()}
@@ -400,8 +401,8 @@ def _sets_attributes(found: r.Found, left: Seen, contents: r.Contents) -> bool:
     """Return whether the guest may have changed a file's mode, owner or extended attributes.  Logs of version 0.1 cannot tell."""
     if left.rights or found.held == r.UNKNOWN:
         return True
-    if found.mode & (stat.S_ISUID | stat.S_ISGID) or b"security.capability" in found.xattrs:  # a write clears them
-        return True
+    if stat.S_ISREG(found.mode) and (found.mode & (stat.S_ISUID | stat.S_ISGID) or b"security.capability" in found.xattrs):
+        return True  # a write clears them
     return (left.mode, left.uid, left.gid) != (found.mode, found.uid, found.gid) or contents.xattrs not in (0, r.xattr_digest(found.xattrs))
 
 

@@ -69,7 +69,7 @@ def test_what_cannot_stay_is_reported(home: Home, log_directory: str) -> None:
     os.chmod(f"{s.job}/both", 0o755)
     undone = home.ask("undo", to=1)
     assert undone["conflicts"] == []
-    named = {name for name in (*CHANGES, "f", "both") if f"{home.here}/{name};" in "".join(undone["warnings"])}
+    named = {name for name in (*CHANGES, "f", "both") if f"{home.here}/{name};" in "".join(undone["warnings"]).replace(",", ";")}
     assert named == {"chmod", "chgrp", "xattr", "f", "both"}
     assert [f.stat().st_mode & 0o777 for f in (s.f, both)] == [0o600, 0o644]
 
@@ -113,3 +113,20 @@ def test_a_chmod_of_a_database_is_a_doubt_if_nobody_has_watched_for_writers(home
     warnings = home.ask("undo", to=1).get("warnings", []) if is_watched else undo(log_directory, 1).doubts
     assert [str(s.f) in warning for warning in warnings] == [True] * (not is_watched)
     assert s.f.read_bytes() == OLD and s.f.stat().st_mode == 0o100600
+
+
+@pytest.mark.parametrize("marks", [1, 2])
+def test_a_recursive_chmod_before_a_power_failure(home: Home, log_directory: str, marks: int) -> None:
+    s = Scene(home, log_directory)
+    (sub := s.f.with_name("sub")).mkdir(0o755)
+    s.write(b"job", name="sub/new")
+    s.write(b"job")
+    next_tick()
+    for f in (sub, s.f):
+        f.chmod(0o700)
+    if marks == 2:
+        s.mark(2)
+        s.write(b"job", name="sub/newer")
+        s.write(b"job")
+    assert s.undo(power=True) == [] and s.f.read_bytes() == OLD and not os.listdir(sub)
+    assert {f.stat().st_mode & 0o777 for f in (sub, s.f)} == {0o700}
