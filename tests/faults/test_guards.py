@@ -16,6 +16,7 @@ from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Expected, checkpoints, expected
 from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
 from tests.support.faults.helpers import only
+from tests.support.faults.script_job import Script
 
 __all__ = ["expected"]  # a fixture
 
@@ -299,3 +300,20 @@ def test_damaged_notes_end_no_omdiscd(lab: LabUnderTest) -> None:
     [said] = lab.wait_for(lambda: lab.events("n3", kind="guard", comm="spoilt"), "it tells of them")
     shutil.rmtree(spoilt)
     assert "claims is damaged" in said["error"] and lab.daemon_pid("n3") == daemon
+
+
+@pytest.mark.thorough
+def test_the_warnings_of_a_guarded_job_reach_a_file(lab: LabUnderTest) -> None:
+    """A job that holds a lock gets one when its file server is killed."""
+    text = "exec 3> lock; flock 3; step a; echo 1 > result; : > done"
+    job = Script(lab, "warned", text, "-N", "n2", "--guard", GUARD, caller="{} >/dev/null 2>err")
+    job.at("a")
+    lab.wait_for(lambda: lab.events(HOME, kind="guard", outcome="saved", pid=job.pid), "its guard has a checkpoint")
+    job.save()
+    lab.signal(HOME, int(lab.run(HOME, ["pgrep", "-nx", "mig-fileserver"], check=True).stdout), signal.SIGKILL)
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored", pid=job.pid), "it is restarted")
+    job.go("a")
+    assert job.result() == "1\n"
+    lab.wait_for(lambda: not lab.alive(HOME, job.pid), "it exits")
+    assert "locks were free" in lab.path(HOME, f"{job.directory}/err").read_text()
+    lab.wait_for(lambda: not lab.ask(GUARD, "checkpoints")["checkpoints"], "its guard forgets it")

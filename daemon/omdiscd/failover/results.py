@@ -80,6 +80,7 @@ class ResultFetcher:
             if report["conflicts"]:
                 self._report_failure(about, _NOT_ROLLED_BACK, report)
                 await asyncio.to_thread(findings.add_warnings, kept, [_NOT_ROLLED_BACK])
+            await asyncio.to_thread(findings.add_warnings, kept, report.get("doubts", []))
             kept.record_takeover("put back")
             for doubt in report.get("doubts", ()):
                 self.events.add("recover", pid=about.pid, comm=about.comm, outcome="warning", reason=doubt)

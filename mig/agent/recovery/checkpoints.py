@@ -458,6 +458,7 @@ class Checkpoints:
     def on_exit(self, status: int | None) -> None:
         """Delete the checkpoints of a guest that has exited, or mark them as those of a failed job."""
         self._abort("the guest has ended")
+        self._is_replicated = False  # warnings go into a file only if no restart will roll it back
         try:
             if self._are_kept_after(status):
                 self.kept.note(dataclasses.replace(self.kept.about(), failed=True, guarded={}))
