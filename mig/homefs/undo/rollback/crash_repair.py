@@ -108,6 +108,8 @@ class _Repair:
         self._directory = os.fsencode(directory)
         self._same_rights: set[tuple[int, int]] = set()
         """The generations and slots of files whose mode and owner the guest has not changed."""
+        self._touched: set[tuple[int, int]] = set()
+        """Those of files whose timestamps show another's change, which only a checksum can prove harmless."""
         self._begun = progress.begun(directory) is not None
         self._unsettled = range(max(g.settled for g in torn) - r.COARSE_NS, failed)
 
@@ -211,8 +213,6 @@ class _Repair:
                 case r.New(slot=slot, key=key) if slot:
                     slots[key] = g, slot
                     all_slots.setdefault(key, []).append((g, slot))
-        for of_file in all_slots.values():
-            _discard_checksums(of_file)
         at_rest = set[Key]()
         for path in [path_of(*name) for name in history.names] + [place.path() for place in history.directories]:
             try:
@@ -223,6 +223,8 @@ class _Repair:
                 self._note_doubt(all_slots[key], path, st)
                 self._take(*slot_of, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
                 at_rest |= {key} if st.st_ctime_ns < self._unsettled.start and stat.S_ISREG(st.st_mode) else set()
+        for of_file in all_slots.values():
+            _discard_checksums(of_file, is_touched=any((g.number, slot) in self._touched for g, slot in of_file))
         for g, found in first:
             if found.key not in at_rest or (g.number, found.slot) in overwritten:
                 g.slots[found.slot * r.SLOT_SIZE + r.UNCHANGED_AT] = 0  # a request may have succeeded since that was on the disk
@@ -248,15 +250,19 @@ class _Repair:
         """Record these attributes as the state that the guest left, if their timestamps allow that."""
         later = [r.begun(other.head) for other in self._torn if other.number > g.number]
         done = (was := r.Seen.at(g.slots, slot)).done
-        if later and later[0] < mtime <= ctime and not r.is_directory(mode):
-            return  # written after the next mark, by somebody of whom that generation knows nothing
-        if not later and not was.may_be_written(mtime) and done < ctime < self._unsettled.start and not r.is_directory(mode):
+        is_file = not r.is_directory(mode)
+        is_others = is_file and later and later[0] < mtime <= ctime  # written after the next mark, of which that generation knows nothing
+        if is_file and not later and not was.may_be_written(mtime) and done < ctime < self._unsettled.start:
             _left(g, slot, ctime, links, was.mode, was.uid, was.gid)  # another's change of metadata, while writers were watched
-        elif ctime in self._unsettled or ctime <= done:
+        elif not is_others and (ctime in self._unsettled or ctime <= done):
             is_fixed = (g.number, slot) in self._same_rights and was.mode
             if is_fixed and (was.mode & ~_SET_ID, was.uid, was.gid) != (mode & ~_SET_ID, uid, gid):
                 mode, uid, gid = was.mode, was.uid, was.gid
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
+        left = r.Seen.at(g.slots, slot)._replace(others=was.others & r.TOUCHED)
+        is_rolled_back = self._begun or any(u.when[0] <= ctime <= u.when[1] for u in self._earlier)
+        if is_file and left.is_changed(ctime, mtime, links) and not is_rolled_back:
+            self._touched.add((g.number, slot))
 
 
 def _crosses_devices(step: Step) -> bool:
@@ -266,9 +272,9 @@ def _crosses_devices(step: Step) -> bool:
     return step.record.key[0] == step.place.key[0] != step.into.key[0]
 
 
-def _discard_checksums(slots: list[tuple[_Torn, int]]) -> None:
+def _discard_checksums(slots: list[tuple[_Torn, int]], *, is_touched: bool) -> None:
     """Discard a file's checksums, which may be older or newer than its contents, unless another process may have written to it."""
-    shared = any(r.Seen.at(g.slots, slot).shared for g, slot in slots)
+    shared = is_touched or any(r.Seen.at(g.slots, slot).shared for g, slot in slots)
     for g, slot in slots:
         if (contents := r.Contents.at(g.sums, slot)).state:
             r.CONTENTS.pack_into(g.sums, slot * r.SLOT_SIZE, *(contents._replace(xattrs=0) if shared else r.Contents()))

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
 from tests.kernel.homefs.undo.test_writers import OLD, Scene
 from tests.support.kernel.homefs_host import Home, home
@@ -130,3 +131,19 @@ def test_a_recursive_chmod_before_a_power_failure(home: Home, log_directory: str
         s.write(b"job")
     assert s.undo(power=True) == [] and s.f.read_bytes() == OLD and not os.listdir(sub)
     assert {f.stat().st_mode & 0o777 for f in (sub, s.f)} == {0o700}
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_the_checksum_decides_on_a_change_after_a_power_failure(home: Home, log_directory: str, is_written: bool) -> None:
+    s = Scene(home, log_directory)
+    s.write(b"job")
+    s.mark(2)
+    s.kill()
+    failed, st = time.time_ns(), s.f.stat()
+    next_tick()
+    if is_written:
+        s.f.write_bytes(OLD + b"foe")
+        os.utime(s.f, ns=(st.st_atime_ns, st.st_mtime_ns))
+    s.f.chmod(0o600)
+    assert repair(log_directory, 1, failed) == [] and len(undo(log_directory, 1).conflicts) == is_written
+    assert s.f.read_bytes() == OLD + b"foe" * is_written
