@@ -12,9 +12,9 @@ import pytest
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
-from tests.kernel.homefs.undo.test_writers import OLD, Scene
 from tests.support.kernel.homefs_host import Home, home
 from tests.support.kernel.undo_log import log_directory
+from tests.support.kernel.undo_scene import OLD, Scene
 
 __all__ = ["home", "log_directory"]
 

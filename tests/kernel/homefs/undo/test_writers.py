@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import random
 import resource
 import tempfile
 import time
@@ -25,52 +24,10 @@ from mig.kernel import libc
 from tests.support.kernel.homefs_host import Home, home
 from tests.support.kernel.squashed import private_mounts
 from tests.support.kernel.undo_log import log_directory
+from tests.support.kernel.undo_scene import OLD, Scene, write_to
 from tests.support.waiting import until
 
 __all__ = ["home", "log_directory"]
-
-OLD = random.Random(1).randbytes(50_000)
-
-
-class Scene:
-    """A guest with a mark, and a file ``f`` on a file system with coarse timestamps.  It works through ``job``; this test is the other."""
-
-    def __init__(self, home: Home, log: str) -> None:
-        self.home, self.log, self.f = home, log, Path(home.here, "f")
-        self.f.write_bytes(OLD)
-        self.host = home.host()
-        self.job = f"/proc/{self.host.pid}/root{self.host.here}"
-        self.mark(1)
-
-    def mark(self, number: int) -> None:
-        assert self.home.ask("mark", number=number, directory=self.log) == {"op": "marked"}
-
-    def write(self, data: bytes, at: int | None = None, name: str = "f") -> None:
-        _write(f"{self.job}/{name}", data, at)
-
-    def kill(self) -> None:
-        self.home.proc.kill()
-        self.home.proc.wait()
-
-    def undo(self, *, power: bool = False) -> list[str]:
-        if not power:
-            return list(self.home.ask("undo", to=1)["conflicts"])
-        self.kill()
-        return repair(self.log, 1, time.time_ns() + r.COARSE_NS) or undo(self.log, 1).conflicts
-
-    def refuses(self, name: str = "f", *, power: bool = False) -> None:
-        path = Path(self.home.here, name)
-        before = path.read_bytes()
-        assert self.undo(power=power) == [f"{path}: somebody else has changed it"]
-        assert path.read_bytes() == before
-
-
-def _write(path: str | Path, data: bytes, at: int | None = None) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | (os.O_APPEND if at is None else 0))
-    try:
-        assert os.pwrite(fd, data, at or 0) == len(data)
-    finally:
-        os.close(fd)
 
 
 @contextlib.contextmanager
@@ -94,9 +51,9 @@ def s(log_directory: str) -> Iterator[Scene]:
 
 
 OTHERS: dict[str, Callable[[Path], object]] = {
-    "appends": lambda f: _write(f, b"other"),
-    "overwrites": lambda f: _write(f, b"other", 100),
-    "overwrites, and links": lambda f: (_write(f, b"other", 100), os.link(f, f"{f}.backup")),  # type: ignore[func-returns-value]
+    "appends": lambda f: write_to(f, b"other"),
+    "overwrites": lambda f: write_to(f, b"other", 100),
+    "overwrites, and links": lambda f: (write_to(f, b"other", 100), os.link(f, f"{f}.backup")),  # type: ignore[func-returns-value]
 }
 
 
@@ -126,7 +83,7 @@ def test_a_write_by_another_guest(s: Scene) -> None:
     try:
         host = other.host()
         s.write(b"job", 0)
-        _write(f"/proc/{host.pid}/root{host.here}/f", b"other", 10)
+        write_to(f"/proc/{host.pid}/root{host.here}/f", b"other", 10)
     finally:
         other.end()
     s.refuses()
@@ -147,7 +104,7 @@ def test_a_write_to_what_the_job_has_deleted(home: Home, log_directory: str, wri
 def test_writes_that_the_undo_does_not_touch_stay(s: Scene) -> None:
     """Before the job's first; and none at all, by who opens it for writing."""
     s.f.with_name("lock").touch()
-    _write(s.f, b"other", 100)
+    write_to(s.f, b"other", 100)
     s.write(b"job", 98)
     s.f.open("r+b").close()
     for top in (s.job, s.home.here):
@@ -170,7 +127,7 @@ def test_a_write_while_files_are_put_back(s: Scene, monkeypatch: pytest.MonkeyPa
     run = Rollback.run
 
     def overtaken(*args: Any, **kw: Any) -> None:
-        _write(s.f, b"other")
+        write_to(s.f, b"other")
         run(*args, **kw)
 
     monkeypatch.setattr(Rollback, "run", overtaken)
@@ -199,7 +156,7 @@ def test_a_write_before_a_power_failure_with_two_marks(s: Scene) -> None:
     s.write(b"job", 98)
     s.mark(2)
     s.write(b"job", 98)
-    _write(s.f, b"other", 100)
+    write_to(s.f, b"other", 100)
     s.refuses(power=True)
 
 
