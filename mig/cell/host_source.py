@@ -167,13 +167,20 @@ class HostSource(SourceBase):
                 await self.ship(self.carried())
             case Step.RESTORE:
                 self._stops = LateStops(self.img, self.guest.numbers())  # while the destination works
-                await self.dest.ready()
+                await all_of(self.dest.ready(), self.check_holders())
             case Step.FILL:
                 await self.fill()
             case Step.VERIFY:
                 self.verify()
                 if self._knows and (renamed := await self._replaced() - self.misnamed):
                     raise _renamed_error(renamed)
+
+    async def search_holders(self) -> None:
+        """Search if the guest uses home's own files. Its deputies keep what it had when it first left."""
+        if self.at_home:
+            with contextlib.suppress(ProcessLookupError):
+                ours = [*self.guest.pids(), *procfs.tree(self.keeper.row.pid)]
+                await asyncio.to_thread(self.holders.search, self.members(), self.facts, ignore=ours, agent=self.proxies.agent_pid)
 
     async def _drain_proxies(self) -> dict[int, bytes]:
         self.check_services()  # only now: a proxy that has closed hands over no unread input

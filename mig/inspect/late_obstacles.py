@@ -1,7 +1,7 @@
 """Find the obstacles that a tree has acquired since its inspection, and that CRIU would drop without an error.
 
 The tree runs on during the pre-copy, which can take minutes. So its descriptors are inspected again beside the dump, by the same rules,
-but without the slow search for outside processes that share them.
+but without the search for outside processes that share them (:mod:`mig.inspect.late_holders`).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Container, Iterator, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Set
 from typing import NamedTuple
 
 from mig.kernel import libc, procfs
@@ -25,7 +25,7 @@ class _Table(NamedTuple):
 
 
 def _read(pid: int) -> _Table:
-    table = _Table(time.monotonic(), _activity(pid), {}, {})
+    table = _Table(time.monotonic(), activity(pid), {}, {})
     if (name := procfs.comm(pid)) in (STANDBY, _FILE_SERVER) and procfs.status(pid).uids[0] == 0:
         return table._replace(is_file_server=name == _FILE_SERVER)
     for fd, target in procfs.targets([pid]).get(pid, {}).items():
@@ -38,9 +38,9 @@ _tables = IdleCache(_read)
 
 def scan(
     but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False,
-    wanted: Set[str] = frozenset(), cached: bool = True,
+    wanted: Set[str] = frozenset(), cached: bool = True, among: Iterable[int] | None = None,
 ) -> Iterator[tuple[int, dict[int, str]]]:  # fmt: skip
-    """Yield the PID and the link targets of all processes ``but`` these. Blocking. The caller must not change them.
+    """Yield the PID and the link targets of all processes ``but`` these, or only ``among`` those. Blocking. The caller must not change them.
 
     Paths are included only if ``named``, and ``file_servers`` only on request. Those have a descriptor for each file that they cache, and
     a guest's agent has the ones that it shares.
@@ -55,7 +55,7 @@ def scan(
         return not cached or _has_changed(pid, table.unnamed, wanted) or (named and _has_changed(pid, table.named, wanted))
 
     began = time.monotonic()
-    for pid, table in _tables.scan(but, is_stale):
+    for pid, table in _tables.scan(but, is_stale, among):
         if table.is_file_server and file_servers:
             yield pid, procfs.targets([pid]).get(pid, {})
         elif named:
@@ -75,27 +75,27 @@ def _has_changed(pid: int, targets: dict[int, str], wanted: Set[str]) -> bool:
         return True
 
 
-def _activity(pid: int) -> object:
+def activity(pid: int) -> object:
     """Return a value that changes when a process runs. On a virtual machine its CPU clock omits a run that falls into stolen time."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         return cpu_ns(pid), procfs.status_lines(pid, b"voluntary_ctxt_switches", b"nonvoluntary_ctxt_switches")
     return None
 
 
-def _has_run(pid: int, activity: object) -> bool:
+def _has_run(pid: int, before: object) -> bool:
     with contextlib.suppress(ProcessLookupError, PermissionError):
         if procfs.state(pid) == "R" or procfs.syscall(pid, pid) is None:  # the latter waits until a sleeper has left its CPU
             return True
-    return _activity(pid) != activity  # last: only a sleeper's counters are exact
+    return activity(pid) != before  # last: only a sleeper's counters are exact
 
 
 def _reread(pid: int) -> Iterator[dict[int, str]]:
     last, equal = None, 0
     for _ in range(_MAX_PASSES):
-        activity = _activity(pid)
+        before = activity(pid)
         yield (targets := procfs.targets([pid]).get(pid, {}))
         last, equal = targets, equal + 1 if targets == last else 1
-        if equal == _EQUAL_PASSES or not _has_run(pid, activity):
+        if equal == _EQUAL_PASSES or not _has_run(pid, before):
             return
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from mig.inspect import open_files
 from mig.inspect.process import mapped_file
-from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
+from mig.inspect.snapshot import FileKey, Holder, Mapping, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
@@ -17,12 +17,14 @@ from mig.kernel.tty_devices import DEV_PTMX, pts_index
 class OutsideHolders:
     """The outside processes that share something with a tree. See :class:`~mig.inspect.snapshot.TreeSnapshot` for the three maps."""
 
-    def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
-        """Scan /proc, skipping the PIDs in ``inside``. For a ``guest`` only shared memory and named pipes are considered."""
+    def __init__(
+        self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False, among: Collection[int] | None = None
+    ) -> None:
+        """Scan all processes but those ``inside``, or only ``among`` these. For a ``guest`` only shared memory and named pipes count."""
         self.held: dict[str, list[Holder]] = {}
         self.same: dict[tuple[int, int], list[Holder]] = {}
         self.mapped: dict[FileKey, list[Holder]] = {}
-        self._inside = set(inside)
+        self._inside, self._among = set(inside), among
         self._tree = [m.pid for m in members]
         self._by_name: dict[str, OpenFile | None] = {}  # targets of which any holder counts
         self._by_file: dict[str, list[tuple[int, OpenFile]]] = {}  # targets of which holders of the same description count
@@ -63,12 +65,12 @@ class OutsideHolders:
         for v in m.mappings:
             if v.shared and not v.writable and v.path.startswith("/dev/shm/") and not v.path.endswith(" (deleted)"):
                 self._read_only.add((v.dev, v.ino))
-            elif v.shared and v.ino and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/"))):
+            elif is_shared_memory(v):
                 self._memory.add((v.dev, v.ino))
                 if v.path.endswith(" (deleted)"):
                     self._unlinked.setdefault(v.path, set()).add((v.dev, v.ino))
         for f in m.files:
-            if f.target.startswith(("/memfd:", "/dev/shm/")) and f.target.endswith(" (deleted)") and not f.nlink:
+            if is_unlinked_memory(f):
                 self._memory.add(f.place)
                 self._unlinked.setdefault(f.target, set()).add(f.place)
 
@@ -84,16 +86,17 @@ class OutsideHolders:
                     self._found(pid, fd, target)
 
         def is_relative(pid: int) -> bool:
-            return root is not None and (pid in ancestors or _session(pid) == root.sid)
+            return root is not None and (pid in ancestors or process_scan.session(pid) == root.sid)
 
         ancestors = process_scan.ancestors(root.pid) if root else set()
         for pid, targets in open_files.scan(
-            self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder
-        ):
+            self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder,
+            among=self._among,
+        ):  # fmt: skip
             search(pid, targets)
             if self._ptys:
                 self._found_terminal(pid)
-        if root and root.ppid not in self._inside:
+        if root and self._among is None and root.ppid not in self._inside:
             for tid, targets in procfs.targets(open_files.threads_with_own_table(root.ppid)).items():
                 search(tid, targets)
         for holders in (*self.held.values(), *self.same.values(), *self.mapped.values()):
@@ -144,7 +147,7 @@ class OutsideHolders:
 
     def _scan_maps(self) -> None:
         numbers = {b" %d " % ino for _, ino in self._memory | self._read_only}
-        for pid in process_scan.pids(self._inside):
+        for pid in process_scan.pids(self._inside) if self._among is None else self._among:
             try:
                 with open(f"/proc/{(tid := procfs.live_thread(pid))}/maps", "rb") as f:
                     text = f.read()
@@ -159,11 +162,14 @@ class OutsideHolders:
                 continue  # it ended, or is not ours to look at
 
 
-def _session(pid: int) -> int:
-    try:
-        return os.getsid(pid)
-    except OSError:
-        return -1
+def is_shared_memory(v: Mapping) -> bool:
+    """Return whether it matters that another process maps the same file."""
+    return v.shared and v.ino > 0 and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/")))
+
+
+def is_unlinked_memory(f: OpenFile) -> bool:
+    """Return whether the descriptor is a memfd, or a file of /dev/shm that has lost its name."""
+    return f.target.startswith(("/memfd:", "/dev/shm/")) and f.target.endswith(" (deleted)") and not f.nlink
 
 
 def deleted(f: OpenFile) -> bool:

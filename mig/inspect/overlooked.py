@@ -12,7 +12,6 @@ import os
 import stat
 from collections.abc import Collection, Mapping
 
-from mig.inspect import open_files
 from mig.kernel import libc, procfs
 
 _BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
@@ -29,20 +28,10 @@ def half_pipes(targets: procfs.Targets, known: Collection[str]) -> set[str]:
     return {pipe for pipe, found in ends.items() if found != _BOTH_ENDS}
 
 
-def names_outside(inside: Collection[int]) -> dict[str, list[tuple[int, int]]]:
-    """Return PID and descriptor of the files that processes other than ``inside`` have open, by name. Blocking."""
-    found: dict[str, list[tuple[int, int]]] = {}
-    for pid, targets in open_files.scan(set(inside), named=True):
-        for fd, to in targets.items():
-            if to.startswith("/"):
-                found.setdefault(to, []).append((pid, fd))
-    return found
-
-
 def shared_files(targets: procfs.Targets, parent: int, outside: Mapping[str, list[tuple[int, int]]], known: Collection[int]) -> set[int]:
     """Return the inode numbers, other than ``known``, of the files in ``targets`` that may share their offset with another process.
 
-    That is ``parent``, or one in ``outside``, the result of :func:`names_outside`.
+    That is ``parent``, or one in ``outside``, the result of :meth:`mig.inspect.late_holders.LateHolders.open_paths`.
     """
     names, found = {to for to in procfs.targets([parent]).get(parent, {}).values() if to.startswith("/")}, set()
     for pid, its in targets.items():

@@ -81,7 +81,7 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
             "cwd": cwd,
             "cwd_set_id": cwd_set_id,
             "files": tuple(f for d in descriptors if (f := open_file(pid, d, diag, guest=guest)) is not None),
-            "mappings": () if at_exec else tuple(_mappings(pid)),
+            "mappings": () if at_exec else tuple(mappings(pid, procfs.maps(pid))),
         }
     )
 
@@ -242,9 +242,10 @@ def _is_sealed(path: str) -> bool:
         return False  # unmapped meanwhile
 
 
-def _mappings(pid: int) -> list[Mapping]:
+def mappings(pid: int, among: list[procfs.Mapping]) -> list[Mapping]:
+    """Inspect those of these mappings of ``pid`` that matter for a move."""
     out: dict[tuple[str, int], Mapping] = {}
-    for v in procfs.maps(pid):
+    for v in among:
         shared, is_deleted = v.perms[3] == "s", v.path.endswith(" (deleted)")
         if not v.path or v.path[0] == "[" or not (shared or is_deleted or v.path.startswith(("/dev/", "anon_inode:", "socket:"))):
             continue

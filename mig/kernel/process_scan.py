@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Generic, TypeVar
 
 from mig.kernel import procfs
@@ -43,6 +43,14 @@ def ancestors(pid: int) -> set[int]:
     return found
 
 
+def session(pid: int) -> int:
+    """Return the session ID of a process, or -1 if it is gone."""
+    try:
+        return os.getsid(pid)
+    except OSError:
+        return -1
+
+
 def cpu_ns(pid: int) -> int:
     """Return the CPU time of all threads of a process, or -1 if it is gone. That of a running thread is up to one tick old."""
     try:
@@ -59,13 +67,15 @@ class IdleCache(Generic[T]):
         self._known: dict[int, tuple[int, float, T]] = {}  # the CPU time and the monotonic time of each result
         os.register_at_fork(after_in_child=lambda: self._known.clear())  # a child may have another PID namespace
 
-    def scan(self, but: Container[int] = (), is_stale: Callable[[int, T], bool] = lambda pid, result: False) -> Iterator[tuple[int, T]]:
-        """Yield the PID and the result of all processes ``but`` these. Those that exit or may not be read are left out.
+    def scan(
+        self, but: Container[int] = (), is_stale: Callable[[int, T], bool] = lambda pid, result: False, among: Iterable[int] | None = None
+    ) -> Iterator[tuple[int, T]]:
+        """Yield the PID and the result of all processes ``but`` these, or only ``among`` those, unless they exit or may not be read.
 
         On a virtual machine the clock omits a run that falls into stolen time. So ``is_stale`` can reject a cached result.
         """
-        before, after = self._known, {}
-        for pid in pids(but):
+        before, after = self._known, {} if among is None else dict(self._known)
+        for pid in pids(but) if among is None else among:
             used, now, known = cpu_ns(pid), time.monotonic(), before.get(pid)  # the clock first: the process may run while it is read
             try:
                 if not (known and known[0] == used > 0 and now - known[1] > TICKS_S) or is_stale(pid, known[2]):

@@ -9,7 +9,8 @@ import socket
 import time
 
 from mig import losses, timeouts
-from mig.cpu import compatibility, frames
+from mig.cpu import compatibility, frames, programs
+from mig.cpu.features import Abilities
 from mig.criu import vdso
 from mig.deputy import restart_syscalls, short_writes
 from mig.deputy.pending_signals import DumpedSignals
@@ -42,6 +43,8 @@ class Freezer:
         """The tree's TCP and UDP sockets at the last scan, by inode."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
         """The tree's io_uring descriptors, by PID."""
+        self.used: dict[int, str] = {}
+        """The CPU features that each process may be using, in text form."""
         self._takes_calls = self._is_raised = False
 
     def orphans(self) -> list[int]:
@@ -51,6 +54,22 @@ class Freezer:
     def members(self) -> list[int]:
         """Return all processes that move, zombies included."""
         return procfs.tree(self.pid, self.orphans())
+
+    def uses(self) -> dict[int, Abilities]:
+        """Return the CPU features that each process may be using, by its PID in the images. Empty if the original facts still hold."""
+        raise NotImplementedError
+
+    def unfit(self) -> str:
+        """Return why the destination's CPU cannot run the programs and libraries that the tree has loaded by now, or "" if it can."""
+        if not (each := self.uses()):
+            return ""
+        self.used, now = {p: a.text for p, a in each.items()}, programs.together(each)
+        self.facts.uses = now.text
+        return compatibility.against(now, self.dest.node, self.node, f"{self.facts.comm} ({self.facts.pid})")
+
+    async def search_holders(self) -> None:
+        """Run a search of :mod:`mig.inspect.late_holders` if the tree is at home. That it has exited is left to other checks."""
+        raise NotImplementedError
 
     async def _wait_for_device_users(self) -> None:
         """Wait until the tree no longer depends on the device number of its files. Raises :class:`CannotMove` on timeout."""

@@ -17,8 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from mig import native, progress
-from mig.cpu import compatibility, programs
-from mig.cpu.features import Abilities
 from mig.criu import (
     build_ids,
     features,
@@ -42,6 +40,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
 from mig.homefs.client.prefetch import Pieces
 from mig.inspect import backlog, faulted, late_obstacles, shm, sockets
+from mig.inspect.late_holders import LateHolders
 from mig.kernel import as_owner, priority, procfs, uring
 from mig.kernel.cgroup import Cgroup
 from mig.memory import injection_notes
@@ -93,10 +92,9 @@ class SourceBase(Freezer):
         """The process attributes that CRIU does not save, read during the dump."""
         self.started: dict[int, int] = {}
         """The original start times of processes that were restored on this node, which the dump cannot see."""
-        self.used: dict[int, str] = {}
-        """The CPU features that each process may be using, in text form."""
         self.dumper: Dumper | None = None
         self.shared = SharedPrecopy()
+        self.holders = LateHolders(guest=self.is_in_cell)
         self._links = 0
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
@@ -143,18 +141,6 @@ class SourceBase(Freezer):
         )  # fmt: skip
         mode, why = choose(self.wanted[0], situation)
         self.carrier = FullDump(why) if mode == "full" else self.lazy(node, members, mode=mode, why=why, limit_bps=self.wanted[1])
-
-    def uses(self) -> dict[int, Abilities]:
-        """Return the CPU features that each process may be using, by its PID in the images. Empty if the original facts still hold."""
-        raise NotImplementedError
-
-    def unfit(self) -> str:
-        """Return why the destination's CPU cannot run the programs and libraries that the tree has loaded by now, or "" if it can."""
-        if not (each := self.uses()):
-            return ""
-        self.used, now = {p: a.text for p, a in each.items()}, programs.together(each)
-        self.facts.uses = now.text
-        return compatibility.against(now, self.dest.node, self.node, f"{self.facts.comm} ({self.facts.pid})")
 
     async def prepare(self, request: dict[str, Any], used: Pieces, cell_init: int | None = None) -> None:
         """Have the destination prepare a cell, and start the dump helper meanwhile. Raises :class:`mig.errors.MigError`.
@@ -212,6 +198,13 @@ class SourceBase(Freezer):
         layout.image("core")  # imported here: 0.1 s that would otherwise fall into the freeze
         owner = as_owner.of(self.facts) if self.at_home else None
         self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init, sandbox=self.sandbox.root, owner=owner)
+        await self.search_holders()
+
+    async def check_holders(self) -> None:
+        """Raise :class:`Changed` if an outside process has begun to share an object with the frozen tree."""
+        await self.search_holders()
+        if self.holders.found:
+            raise Changed("another process began to share its files or memory while the move was prepared", reasons=self.holders.found)
 
     async def precopy(self) -> None:
         """Do everything that can precede the freeze: send memory, read what is slow to read, and warm up caches."""
@@ -229,7 +222,7 @@ class SourceBase(Freezer):
         # the next kernel of a stored guest is not known yet
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
-        looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
+        looked, _ = await all_of(self.dumper.look(self.carrier.dump_options().pids, self.facts.pid), self.search_holders())
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
@@ -273,6 +266,8 @@ class SourceBase(Freezer):
         assert self.dumper is not None
         if self.rings:  # it may have made one since it was asked for
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
+        if self.holders.found:  # by the time of the restore, that process may have used the object and exited
+            await self.check_holders()
         await self.carrier.frozen()
         if self.at_home:
             names = (self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))

@@ -127,7 +127,7 @@ class HomeSource(SourceBase):
                 await self.home.resources.keep_names(self.names)
                 await self.ship({})
             case Step.RESTORE:
-                await self.dest.ready()
+                await all_of(self.dest.ready(), self.check_holders())
             case Step.FILL:
                 await self.fill()
             case Step.VERIFY:
@@ -186,8 +186,14 @@ class HomeSource(SourceBase):
         """Also start the converter and list the files of other processes, while the destination prepares its cell."""
         self.converter = Helper()
         await super().start_dumper(cell_init)
-        if self.held is None:  # else it was frozen while it was inspected
-            self._outside = await asyncio.to_thread(overlooked.names_outside, [os.getpid(), *procfs.tree(self.pid)])
+        self._outside = self.holders.open_paths()
+
+    async def search_holders(self) -> None:
+        """Search, unless the process has been frozen since before its inspection."""
+        if self.held is None:
+            served = self.home.resources.externals.files().values()
+            with contextlib.suppress(ProcessLookupError):
+                await asyncio.to_thread(self.holders.search, self.members(), self.facts, served=served)
 
     async def _inspect(self) -> ProcessFacts:
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""

@@ -14,7 +14,8 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from mig.kernel import as_owner, inotify
+from mig import losses
+from mig.kernel import as_owner, inotify, openers, process_scan, procfs
 from mig.kernel.ready import readable
 from mig.tasks import Tasks
 
@@ -38,13 +39,14 @@ class NamedPipes:
         self._watched: dict[int, int] = {}  # our descriptor, by inotify watch
         self._held: dict[tuple[int, int], _Pipe] = {}
         self._leaves = self._comes_home = False
+        self._originals: set[int] = set()
         self._tasks = Tasks()
 
     async def leave(self, pids: Iterable[int]) -> None:
         """Open the FIFOs of these frozen processes, which are about to leave home. A coroutine, so that it overlaps with other waits."""
         self.close()
-        self._leaves = True
-        for pid in pids:
+        self._leaves, self._originals = True, set(pids)
+        for pid in self._originals:
             for fd, st in named(pid):
                 if (st.st_dev, st.st_ino) not in self._held:
                     copy = as_owner.if_denied(self._owner(), os.open, f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -70,6 +72,8 @@ class NamedPipes:
                 left = _take(p.fd, p.travels)
                 if self._comes_home and len(left) < p.travels:
                     p.later += left  # the move was aborted before the copy had written its data
+                elif len(left) < p.travels:
+                    losses.report(f"another program has also read the data that it took along in its named pipe {_path(p.fd)}")
             p.travels = 0
             if p.later:
                 self._tasks.spawn(_put(os.dup(p.fd), p.later))
@@ -81,7 +85,21 @@ class NamedPipes:
             self._watch()
             for path in {*requeued, *self.unread()}:  # written during the move
                 self._on_open(path)
+            if self._leaves:
+                self._tasks.spawn(self._report_holders())
         self._leaves = self._comes_home = False
+
+    async def _report_holders(self) -> None:
+        """Report the opens between the move's last search for holders and the start of the watch."""
+        watcher, keys, ours = self._watcher, list(self._held), {os.getpid(), *self._originals}
+        while found := await asyncio.to_thread(openers.others, keys, ours, readers=keys):
+            if watcher is not self._watcher or self._comes_home:
+                return
+            for key, pid in found.items():
+                if process_scan.ancestors(pid).isdisjoint(ours) and procfs.state(pid):  # else it may be a helper with our descriptors
+                    self._on_open(_path(self._held[key].fd))
+                    return
+            ours.update(found.values())
 
     def is_held(self, key: tuple[int, int]) -> bool:
         """Return whether the FIFO with this device and inode is held open."""
