@@ -16,7 +16,7 @@ from typing import Protocol
 from mig import timeouts
 from mig.homefs import birth_times, parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
-from mig.homefs.callers import USES_LOCKS, AskCaller, MountPointLayer
+from mig.homefs.callers import CONNECTS, USES_LOCKS, AskCaller, MountPointLayer
 from mig.homefs.coherence import fresh_paths, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
@@ -136,7 +136,7 @@ class Mount:
         self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying, on_close)
         self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
-        self.proxies = SocketProxies(server.services, server.offer)
+        self.proxies = SocketProxies(server.services, server.offer, partial(server.ask_caller, CONNECTS))
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
             self.in_order, self.proxies, server.database_origins, warn,

@@ -39,11 +39,24 @@ class NameOperations:
             self.nodes.entry_credit.earn(r.node, name)
         if node is None or not node.socket:
             return entry
+        is_denied = False
 
         def begin(answer: Callable[[], None]) -> None:
-            self._proxies.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
+            def heard(denied: bool) -> None:
+                nonlocal is_denied
+                is_denied = denied
+                self.in_order(answer)
 
-        return Deferred(begin, entry)
+            tid = r.pid if r.uid else 0  # the keeper cannot answer while it waits for a request of its own
+            self._proxies.found(node.id, self.nodes.get(node.id).fd, tid, heard)
+
+        def reply() -> bytes:
+            if not is_denied:
+                return entry
+            self.nodes.forget(node.id, 1)
+            raise OSError(errno.EACCES, "no write permission for that socket")
+
+        return Deferred(begin, reply)
 
     def _check_private(self, r: Request, name: bytes) -> None:
         if not private_mounts.is_private(self.nodes.get(r.node).fd, name, r.uid):

@@ -40,7 +40,7 @@ def scan(
     but: Container[int], *, named: bool, file_servers: bool = False, is_likely: Callable[[int], bool] = lambda pid: False,
     wanted: Set[str] = frozenset(), cached: bool = True, among: Iterable[int] | None = None,
 ) -> Iterator[tuple[int, dict[int, str]]]:  # fmt: skip
-    """Yield the PID and the link targets of all processes ``but`` these, or only ``among`` those. Blocking. The caller must not change them.
+    """Yield the PID and the link targets of all processes ``but`` these, or only ``among`` those. Blocking. Do not change the results.
 
     Paths are included only if ``named``, and ``file_servers`` only on request. Those have a descriptor for each file that they cache, and
     a guest's agent has the ones that it shares.

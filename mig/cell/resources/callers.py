@@ -19,6 +19,7 @@ from mig.homefs.callers import (
     BY_DESCRIPTOR,
     BY_NAME,
     CLOSED_PIPE,
+    CONNECTS,
     CREATES,
     EXECUTES,
     IS_TOO_LONG,
@@ -64,6 +65,8 @@ _ON_DESCRIPTOR = (91, 93, 190, 199)
 """fchmod, fchown, fsetxattr and fremovexattr. The calls with a directory act on that descriptor if their path is empty or NULL."""
 _CREATING = (83, 258, 133, 259, 86, 265, 88, 266)
 """The variants of mkdir, mknod, link and symlink."""
+_CONNECTING = (42, 44, 46, 307)
+"""connect, sendto, sendmsg and sendmmsg."""
 _LAST_LOOKUP = re.compile(rb" (lookup_one_qstr_excl|__lookup_hash)[+._]")
 """The function in a kernel stack that looks up a path's last component in order to change it. The second is its name before Linux 6.4."""
 _PATH_MAX, _AT_FDCWD = 4096, syscalls.AT_FDCWD & 0xFFFFFFFF
@@ -156,6 +159,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         return await asyncio.to_thread(_modifies, call, m.tid)
     if m.what == RUNS:
         return call.nr in _EXECUTING or (call.nr in _MODE_AT and bool(call.args[_MODE_AT[call.nr]] & os.X_OK))
+    if m.what == CONNECTS:
+        return call.nr in _CONNECTING
     if m.what == USES_PATH:
         return await _path_of(call, m.tid) == m.path
     if m.what == CREATES:

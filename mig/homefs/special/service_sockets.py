@@ -3,7 +3,8 @@
 On connect(2) a kernel looks for a local socket bound to the path's inode.  So before a LOOKUP of a socket is answered, the keeper binds
 a proxy socket of the same type in ``/.cell``, under a name that resolves to the same inode (:meth:`SocketProxies.node`).  The home agent
 forwards its connections to the service (:mod:`mig.agent.resources.services`).  These entries are never cached, so a service that has
-exited refuses connections as it does at home.
+exited refuses connections as it does at home.  The host may not check permissions, and would report a socket without a proxy as stale.
+So the lookup of a forbidden socket fails with EACCES if its thread is connecting.
 """
 
 from __future__ import annotations
@@ -73,14 +74,24 @@ class _Name:
 class SocketProxies:
     """The proxy sockets on one host."""
 
-    def __init__(self, files: ServiceFiles, offer: Offer) -> None:
-        self._files, self._offer = files, offer
+    def __init__(self, files: ServiceFiles, offer: Offer, is_connecting: Callable[[int, int, Callable[[bool], None]], None]) -> None:
+        """``is_connecting`` sends the query :data:`mig.homefs.callers.CONNECTS`."""
+        self._files, self._offer, self._is_connecting = files, offer, is_connecting
         self._names: dict[int, _Name] = {}  # by node
         self._lock = threading.Lock()
 
-    def found(self, node: int, fd: int, then: Callable[[], None]) -> None:
-        """Update the proxy for a socket that the guest has looked up, then call ``then``.  The thread must have the guest's credentials."""
-        kind = _answers(fd)
+    def found(self, node: int, fd: int, tid: int, then: Callable[[bool], None]) -> None:
+        """Update the proxy for a socket that the guest's thread ``tid`` has looked up, and tell ``then`` whether to fail with EACCES.
+
+        Our thread must have the guest's credentials.  With ``tid`` 0 the lookup is not the guest's own.
+        """
+        try:
+            kind, done = _answers(fd), partial(then, False)
+        except PermissionError:
+            kind, done = 0, partial(self._is_connecting, tid, 0, then) if tid else partial(then, False)
+        self._update(node, fd, kind, done)
+
+    def _update(self, node: int, fd: int, kind: int, then: Callable[[], None]) -> None:
         with self._lock:
             name = self._names.get(node)
             if name is not None and name.waiting is not None:
@@ -137,7 +148,7 @@ class SocketProxies:
 
 
 def _answers(fd: int) -> int:
-    """Return the type of the socket bound to the file ``fd`` if the guest may connect to it, else 0.
+    """Return the type of the socket bound to the file ``fd``, or 0.  Raises ``PermissionError`` if the guest may not connect to it.
 
     The probe is a datagram socket, so the service sees no connection.
     """
@@ -147,6 +158,8 @@ def _answers(fd: int) -> int:
         try:
             s.connect(f"/proc/self/fd/{fd}")
         except OSError as e:
+            if e.errno == errno.EACCES:
+                raise
             if e.errno != errno.EPROTOTYPE:
                 return socket.SOCK_DGRAM if e.errno == errno.EPERM else 0  # EPERM: it is connected to another peer
         else:
