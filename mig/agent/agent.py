@@ -256,9 +256,9 @@ class Agent:
         if notice.unreliable or notice.prints:
             self.exit_report.warn(notice.text, unreliable=notice.unreliable)
 
-    def _on_connection_failed(self, why: str) -> None:
+    def _on_connection_failed(self, why: str, has_lost_data: bool) -> None:
         self.guest.emit("connection", "failed", reason=why)
-        self.exit_report.warn(why, unreliable=False)
+        self.exit_report.warn(why, unreliable=has_lost_data)
 
     def _on_keeper_closed(self, k: KeeperLink) -> None:
         self.children.on_keeper_closed(k.epoch)

@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 
+from mig import losses
 from mig.channels.link import Barrier
 from mig.channels.sockets import SocketEnd, find
 
@@ -20,7 +21,7 @@ class CellSocket:
 
     ``end`` is the peer of the guest's socket, whose link in /proc/PID/fd is ``key``. ``connection`` leads to the home agent. ``prefix``
     is the unread input from the previous cell's :meth:`rest`. ``pids`` returns the guest's PIDs on this node. For ``on_closed``,
-    ``on_lost`` and ``barrier``, see :class:`SocketEnd`. ``warn`` gets a warning for the user.
+    ``on_lost`` and ``barrier``, see :class:`SocketEnd`.
     """
 
     def __init__(
@@ -32,11 +33,10 @@ class CellSocket:
         pids: Callable[[], Iterable[int]],
         on_closed: Callable[[], None],
         on_lost: Callable[[Exception], None],
-        warn: Callable[[str], None],
         barrier: Barrier | None = None,
     ) -> None:
         self._end = SocketEnd(end, on_closed=on_closed, on_lost=on_lost, on_reset=self._reset, barrier=barrier)
-        self._connection, self._key, self._pids, self._warn = connection, key, pids, warn
+        self._connection, self._key, self._pids = connection, key, pids
         self._unread, self._end.is_reset = _unpack(prefix)
 
     def start(self) -> None:
@@ -54,7 +54,7 @@ class CellSocket:
                 guests.send(b"\0", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
             except BrokenPipeError:  # it has shut down that direction
                 what = "a service at home has closed its unix socket without reading all that it was sent"
-                self._warn(f"{what}; at home the job would have got an error (ECONNRESET), so check its results")
+                losses.report(f"{what}; at home the job would have got an error (ECONNRESET)")
 
     async def drain(self) -> None:
         """Wait until the home agent has everything that the frozen guest has sent."""

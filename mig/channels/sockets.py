@@ -73,9 +73,9 @@ class SocketEnd:
     * ``sender``: the credentials that the service sees (SO_PASSCRED), if not ours.
     * ``on_closed()``: the connection has ended and is closed at this end.
     * ``on_lost(error)``: the link was lost before the connection had ended, or before its last data was confirmed.
-    * ``on_refused(why)``: either end closed the connection because of what was sent.
+    * ``on_refused(why, is_remote)``: the connection was closed because of what our peer, or the other end's, has sent.
     * ``on_reset()``: the stream is about to be closed, and the other end's peer has not read all that ours has sent.
-    * ``on_dropped()``: data is dropped, because our socket's peer has shut down its reading. Called once.
+    * ``on_dropped(errno)``: data is dropped, because our peer has shut down its reading or closed its datagram socket. Called once.
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
     """
@@ -87,9 +87,9 @@ class SocketEnd:
         sender: Sender | None = None,
         on_closed: Callable[[], None] = _nothing,
         on_lost: Callable[[Exception], None] = _nothing,
-        on_refused: Callable[[str], None] = _nothing,
+        on_refused: Callable[[str, bool], None] = _nothing,
         on_reset: Callable[[], None] = _nothing,
-        on_dropped: Callable[[], None] = _nothing,
+        on_dropped: Callable[[int], None] = _nothing,
         change: Callable[[bytes], bytes] = bytes,
         barrier: Barrier | None = None,
     ) -> None:
@@ -174,7 +174,7 @@ class SocketEnd:
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.BROKEN and frame.payload in _REFUSED:
-            self._on_refused(_REFUSED[frame.payload])
+            self._on_refused(_REFUSED[frame.payload], True)
         match frame.kind:
             case Kind.PART if not frame.payload:
                 if self._connected and not self.closed:
@@ -233,7 +233,7 @@ class SocketEnd:
         if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
             why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"
             log.warning("a connection between the guest and a service at home is ended: %s", _REFUSED[why])
-            self._on_refused(_REFUSED[why])
+            self._on_refused(_REFUSED[why], False)
             self._hung_up = self._local_eof = True
             self._end_all(why)
             return False
@@ -321,8 +321,8 @@ class SocketEnd:
                     continue
                 if e.errno not in _GONE:
                     raise
-                if e.errno == errno.EPIPE and self._send_shutdown():
-                    self._on_dropped()
+                if e.errno == errno.ECONNREFUSED or (e.errno == errno.EPIPE and self._send_shutdown()):
+                    self._on_dropped(e.errno)
                     self._on_dropped = _nothing
                 n, self._has_left_unread = len(data), True  # nobody will ever read it: as good as written
                 self._over = self._over or e.errno == errno.ECONNREFUSED  # a datagram socket that is bound no more

@@ -107,7 +107,8 @@ def test_empty_and_very_long_messages_arrive(lab: Any, service: Servant, guest: 
 def test_who_is_refused_at_home_is_refused_away(lab: Any, service: Servant, guest: Servant) -> None:
     service.do("global s, closed; s = offers('data'); offers('ended').close(); open('file', 'w'); closed = offers('closed')")
     service.do("os.chmod('closed', 0o600)")
-    looks = "[fails(n) for n in ('data', 'ended', 'file', 'none')], fails('data', socket.SOCK_SEQPACKET), bool(fails('closed'))"
+    looks = "[fails(n) for n in ('data', 'ended', 'file', 'none')], fails('data', socket.SOCK_SEQPACKET), fails('closed')"
+    looks += ", os.stat('closed').st_mode"
     at_home = guest.ask(looks)
     migrate(lab, guest.pid, "n2")
     assert guest.ask(looks) == at_home
@@ -196,7 +197,7 @@ def test_an_answer_ends_after_a_move_if_its_service_has_closed_before(lab: Any, 
 
 
 def test_a_request_that_the_service_has_not_read_does_not_end_like_an_empty_answer(lab: Any, service: Servant) -> None:
-    """The guest gets ECONNRESET as at home, or a warning if its socket can no longer be given that error."""
+    """The guest gets ECONNRESET as at home, or status 74 if its socket can no longer be given that error."""
     with servant(lab, cwd="/tmp/services") as guest:
         service.do("global s; s = offers('drops')")
         guest.move("n2")
@@ -205,7 +206,7 @@ def test_a_request_that_the_service_has_not_read_does_not_end_like_an_empty_answ
             guest.do(CONNECT.format(kind="STREAM", name="drops") + f"; c.send(b'question'); {sends}")
             service.do(f"c, _ = s.accept(); c.recv(1, socket.MSG_PEEK); c.recv({reads}); c.send(b'start'); c.close()")
             assert guest.ask("hear(), hear()") == (b"start", heard)
-        assert guest.end() == 0 and guest.last_words().count("without reading") == 1
+        assert guest.end() == 74 and guest.last_words().count("without reading") == 1
 
 
 @pytest.mark.thorough
@@ -248,7 +249,27 @@ def test_a_write_to_a_service_that_reads_no_more_fails_or_is_reported(lab: Any, 
             guest.do("while True: c.send(b'lost'); time.sleep(0.01)")
         service.do("c.send(b'answer')")
         assert guest.ask("c.recv(9)") == b"answer"
-        assert guest.end() == 0 and guest.last_words().count("EPIPE") == 1
+        assert guest.end() == 74 and guest.last_words().count("EPIPE") == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("lost", ["datagram", "descriptor", "other user", "answer"])
+def test_a_lost_write_changes_the_status(lab: Any, service: Servant, lost: str) -> None:
+    """An answer with a descriptor does not: the C library asks nscd for one, and can do without."""
+    kind = "DGRAM" if lost in ("datagram", "other user") else "STREAM"
+    with servant(lab, 0, cwd="/tmp/services") as guest:
+        service.do(f"s = offers('data', socket.SOCK_{kind})")
+        guest.move("n2")
+        guest.do("os.setuid(1000); " * (lost == "other user") + CONNECT.format(kind=kind, name="data") + "; c.send(b'first')")
+        if lost == "datagram":
+            service.do("s.recv(9); s.close()")
+            guest.do("c.send(b'second')")
+        elif lost == "descriptor":
+            guest.do("socket.send_fds(c, [b'x'], [0])")
+        elif lost == "answer":
+            service.do("c = s.accept()[0]; c.recv(9); socket.send_fds(c, [b'x'], [0])")
+            guest.do("c.recv(9)")
+        assert guest.end() == (0 if lost == "answer" else 74) and guest.last_words()
 
 
 @pytest.mark.thorough

@@ -55,13 +55,13 @@ class Externals:
         on_closed: Callable[[list[list[int]]], None],
         on_foreground: Callable[[bool], None],
         on_differs: Callable[[int, int, str], None] = lambda external, at, text: None,
-        on_refused: Callable[[str], object] = log.warning,
+        on_refused: Callable[[str, bool], object] = lambda why, has_lost_data: log.warning(why),
         warn: Callable[[str], object] = log.warning,
     ) -> None:
         self.pid, self._on_closed, self._on_foreground, self._on_differs = pid, on_closed, on_foreground, on_differs
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
         self.on_refused = on_refused
-        """Called with a message for the user when a connection to a service is closed because of what the guest sent on it."""
+        """Called with a message for the user when a connection to a service fails, and with whether data of the guest's is lost."""
         self._made = itertools.count(FIRST_REMOTE_ID)
         self.terminal: HomeTerminal | None = None
         """The controlling terminal among them."""
@@ -122,11 +122,13 @@ class Externals:
             self._ends.pop(number, None)
             self._on_closed(holders)
 
-        def refused(why: str) -> None:
-            self.on_refused(f"its connection to {name} was ended: {why}; a program that needs this must not leave home (mosrun -h)")
+        def refused(why: str, by_guest: bool) -> None:  # nscd answers with a descriptor, and the C library can do without
+            remedy = "a program that needs this must not leave home (mosrun -h)"
+            self.on_refused(f"its connection to {name} was ended: {why}; {remedy}", by_guest)
 
-        def dropped() -> None:
-            self.on_refused(f"it has written to {name}, which reads no more; at home it would have got EPIPE, so check its results")
+        def dropped(error: int) -> None:
+            what = f"it has written to {name}, which reads no more"
+            self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
         s, name = procfs.status(self.pid), _name(service)
         # Only a new connection can be parsed from its start.

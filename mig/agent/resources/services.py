@@ -69,7 +69,7 @@ class Services:
         """Report a problem as an event, but only once for a program that keeps retrying."""
         if why != self._reported:
             self._reported = why
-            self._externals.on_refused(why)
+            self._externals.on_refused(why, False)  # only the keeper knows whether anything was sent
 
     def _check(self, uid: int) -> None:
         """Raise ``PermissionError`` unless the deputy belongs to user ``uid`` and has no seccomp filter."""

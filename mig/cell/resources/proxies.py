@@ -230,7 +230,7 @@ class Proxies:
             self._closing = [p for p in (*self._closing, proxy) if p.is_unconfirmed]
 
         lost = partial(self._on_lost, e)
-        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, lost, self.warnings.append, self.barrier)
+        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, lost, self.barrier)
         return proxy
 
     async def _finish_closing(self) -> None:

@@ -191,6 +191,8 @@ class Services:
             else:  # home reports only the connections that it has heard of
                 what = f"its connection to a unix socket did not reach home ({e!r}), so what it has sent is lost"
                 self._guest.warnings.append(f"{what}; {losses.RUN_AGAIN}")
+            if _refuse_writes(end):
+                losses.report("it has sent data to a unix socket at home that could not be reached")
             end.close()
             return None
         self._proxies.adopt(External(made, "socket", key, "rw", type=int(end.type)), end, connection, self._guest)
@@ -202,6 +204,15 @@ class Services:
         for s, _ in self._open.values():
             s.close()
         self._open.clear()
+
+
+def _refuse_writes(end: socket.socket) -> bool:
+    """Make the guest's further writes to ``end`` fail with EPIPE, and return whether it has written already."""
+    try:
+        end.shutdown(socket.SHUT_RD)
+        return bool(end.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+    except (BlockingIOError, ConnectionError):
+        return False
 
 
 async def _readable(s: socket.socket) -> None:
