@@ -111,6 +111,7 @@ class DestinationKeeper(PreparingKeeper):
         if bind and self.request.syncs_output:
             self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
+        self.proxies.watch_polls(self.tracers.polls)
         if self.older_home is not None:
             await self.older_home.stderr.open(self.proxies, self.facts.pid, self.guest.pid, self._on_stderr_closed)
         if (word := await wire.arecv(self.conn)).get("op") == Fill.op:

@@ -8,23 +8,22 @@ import errno
 import fcntl
 import os
 import select
-import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 
 from mig.channels import demand
 from mig.channels.base import OUTPUT_WINDOW, WINDOW, HangupWatch, Sink
-from mig.channels.failed_writes import FailedWrites
+from mig.channels.failed_writes import FailedWrites, dies_of_sigpipe
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
 from mig.channels.link import Barrier, Link
+from mig.channels.missed_polls import MissedPolls
 from mig.channels.offload import PipeLink
 from mig.channels.preview import CONTENDED, EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.records import RunSource
 from mig.channels.tty_modes import unread
-from mig.kernel import procfs
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -86,16 +85,6 @@ class CellPipe:
     def close(self) -> None:
         """Close everything, at once; idempotent."""
         self._link.close()
-
-
-def _dies_of_sigpipe(pids: Callable[[], Iterable[int]]) -> bool:
-    """Return whether the guest is one process that SIGPIPE kills. One that catches SIGCHLD is a shell, whose children may write."""
-    try:
-        s = procfs.status(found[0]) if len(found := list(pids())) == 1 else None
-    except (ProcessLookupError, FileNotFoundError):  # it has exited, or its cell is gone
-        return False
-    sigpipe, sigchld = 1 << signal.SIGPIPE - 1, 1 << signal.SIGCHLD - 1
-    return s is not None and not (s.sig_blocked | s.sig_ignored | s.sig_caught) & sigpipe and not s.sig_caught & sigchld
 
 
 def _has_writer(fd: int) -> bool:
@@ -267,7 +256,7 @@ class CellOutput(CellPipe):
     def _before_read(self) -> None:
         self._on_read()
         if self.dies_of_sigpipe is None and unread(self._source.fd):
-            self.dies_of_sigpipe = _dies_of_sigpipe(self._pids)
+            self.dies_of_sigpipe = dies_of_sigpipe(self._pids)
 
     def _stream(self, data: bytes) -> None:
         self._is_synced, self.has_sent = False, True
@@ -306,15 +295,9 @@ class CellInput(CellPipe):
     _link: PipeLink
 
     def __init__(
-        self,
-        fd: int,
-        sock: socket.socket,
-        prefix: bytes,
-        shared: bool,
-        pids: Callable[[], Iterable[int]],
-        ends: Callable[[], bool],
+        self, fd: int, sock: socket.socket, prefix: bytes, shared: bool, pids: Callable[[], Iterable[int]], ends: Callable[[], bool],
         on_lost: Callable[[Exception], None],
-    ) -> None:
+    ) -> None:  # fmt: skip
         self._window = CreditWindow(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)), WINDOW // 4)
         super().__init__(PipeLink(sock, self._frame, on_lost, WINDOW, self._window.open, self._grant_credit), ends)
         os.set_blocking(fd, False)
@@ -328,6 +311,7 @@ class CellInput(CellPipe):
         self._gate = Gate(pids, pipe, self._empty, self._grant, WAIT_TIMEOUT, lambda: self._link.send(Kind.PEEK, number(SIZE)))
         self._preview = CellPreview(self._consumed)
         self._unconfirmed = False  # home may not know yet what was read of a preview
+        self.polls = MissedPolls()
 
     def start(self) -> None:
         """Deliver the prefix, and start accepting input from home."""
@@ -381,7 +365,10 @@ class CellInput(CellPipe):
         """Report how much of a preview the exited guest has read, and wait for the home agent's acknowledgment."""
         self._gate.forget()
         self._preview.settle()
+        if self.polls.has_news:  # home may have more to offer
+            await self._link.request(Kind.SYNC)
         await super().finish()
+        self.polls.on_exit()
 
     def close(self) -> None:
         """Close the connection and the pipe; idempotent."""
@@ -415,18 +402,22 @@ class CellInput(CellPipe):
 
     def _grant(self, n: int) -> None:
         self._gate.timeout, self._has_waited = max(self._gate.timeout, WAIT_TIMEOUT), True
+        self.polls.on_supply()
+        self.polls.on_read()
         self._link.send(Kind.CREDIT, number(n))
 
     def _show(self, data: bytes) -> None:
         if not data or not self._empty():
             self._link.send(Kind.RETRACT)
             return
+        self.polls.on_supply()
         self._sink.put(data)
         if self._sink.open:
             self._preview.show(self._sink.fd, len(data))
 
     def _consumed(self, n: int) -> None:
         self._gate.timeout = EAGER
+        self.polls.on_read()
         self._unconfirmed = True
         self._link.send(Kind.CONSUMED, number(n))
 
@@ -444,8 +435,11 @@ class CellInput(CellPipe):
             self._gate.delivered()
         elif frame.kind is Kind.EOF:
             self._eof = True
+            self.polls.on_supply()
+            self.polls.on_read()
             self._finish_sink()
         elif frame.kind is Kind.WANT:
+            self.polls.on_offer()
             self._gate.ask()
         elif frame.kind is Kind.PREVIEW:
             self._show(frame.payload)

@@ -18,6 +18,16 @@ _FIRST_SAVED = 10
 """The lowest number at which a shell saves a descriptor during a redirection."""
 
 
+def dies_of_sigpipe(pids: Callable[[], Iterable[int]]) -> bool:
+    """Return whether the guest is one process that SIGPIPE kills. One that catches SIGCHLD is a shell, whose children may write."""
+    try:
+        s = procfs.status(found[0]) if len(found := list(pids())) == 1 else None
+    except (ProcessLookupError, FileNotFoundError):  # it has exited, or its cell is gone
+        return False
+    sigpipe, sigchld = 1 << signal.SIGPIPE - 1, 1 << signal.SIGCHLD - 1
+    return s is not None and not (s.sig_blocked | s.sig_ignored | s.sig_caught) & sigpipe and not s.sig_caught & sigchld
+
+
 def _descriptors(first: int, second: int, third: int) -> set[int]:
     """Return the descriptors to which a system call with these arguments may write. Without a buffer it is splice, tee or sendfile."""
     return {argument & 0xFFFFFFFF for argument in ((first,) if second >= _LOWEST_ADDRESS else (first, second, third))}

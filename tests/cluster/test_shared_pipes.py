@@ -297,3 +297,11 @@ def test_a_guest_exits_while_the_end_of_its_bulk_output_waits_for_a_shared_pipe(
     job = "import os; [os.write(1, bytes(1 << 16)) for _ in range(64)]; os.write(2, bytes(100000)); os.write(1, b'.'); os._exit(0)"
     line = f'{{ mosrun -N n2 /usr/bin/python3 -S -c "{job}" </dev/null | wc -c >&3; }} 2>&1 | {{ head -c 1; sleep 1; cat; }} >/dev/null'
     assert lab.run("n1", f"exec 3>&1; {line}", 1000, check=True).stdout == f"{(4 << 20) + 1}\n"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("first", [":", "read", "until read -t 0; do sleep 0.05; done"])
+def test_a_guest_that_polls_a_shared_input_finds_it_or_gets_a_warning(lab: Any, first: str) -> None:
+    job = f"mosrun -N n2 bash -c '{first}; while read -t 0 && read n && ((n < 5)); do :; done'"
+    said = lab.run("n1", f"seq 5 | {{ {job}; cat; }}", 1000, check=True)
+    assert ("has polled" in said.stderr) == bool(said.stdout), said

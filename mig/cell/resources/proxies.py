@@ -26,6 +26,7 @@ from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
 from mig.channels.mirror import CellMirror
+from mig.channels.missed_polls import MissedPolls, is_shared_stdin
 from mig.channels.records import interleaved
 from mig.kernel import libc, procfs
 from mig.model import External, twin_key
@@ -175,6 +176,13 @@ class Proxies:
         self._order_outputs()
         for p in list(self._live.values()):
             p.start()
+
+    def watch_polls(self, polls: MissedPolls) -> None:
+        """Have a shared standard input report to ``polls``. Call this right after :meth:`start`."""
+        for e in filter(is_shared_stdin, self.externals):
+            if isinstance(p := self._live.get(e.id), CellInput):
+                p.polls = polls
+                return
 
     def _on_lost(self, e: External, error: Exception) -> None:
         if self._is_drained:

@@ -21,6 +21,7 @@ from mig.cell.resources.restored_mappings import RestoredMappings
 from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
+from mig.channels.missed_polls import MissedPolls, is_shared_stdin
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter
 from mig.messages.message import Message
@@ -39,6 +40,7 @@ class Tracers:
         self.size_limits = SizeLimits(self._calls.note_failure)
         self.restored_mappings = RestoredMappings(self._calls.note_failure)
         self.opens = PendingOpens()
+        self.polls = MissedPolls()
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: DeathSignals | None = None
@@ -77,6 +79,11 @@ class Tracers:
                 self.binds = BindCalls(cgroup)
             except OSError as e:
                 on_failure(e)
+            try:
+                if any(map(is_shared_stdin, facts.externals)):
+                    self.polls.start(str(cgroup))
+            except OSError as e:
+                on_failure(e)
             self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
 
@@ -112,13 +119,14 @@ class Tracers:
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
         seeks = map(ioctls.describe_missed_seek, self.stale_offsets.take())
-        return [*self._calls.take(), *seeks, *self.stale_appends.take(), *self.size_limits.take(), *self.parent_exit.take()]
+        others = self.stale_appends, self.size_limits, self.parent_exit, self.polls
+        return [*self._calls.take(), *seeks, *(warning for tracer in others for warning in tracer.take())]
 
     def close(self) -> None:
         """Stop them all. Idempotent."""
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
-        for tracer in (*always, *optional, self.directory_locks):
+        for tracer in (*always, *optional, self.directory_locks, self.polls):
             if tracer is not None:
                 tracer.close()
