@@ -69,7 +69,7 @@ class DestinationKeeper(PreparingKeeper):
         prepared = Prepared(
             took_ms=round(self.prepared.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
-            pins=True, shm=True, starts=start is not None,
+            pins=True, shm=True, starts=start is not None, takes_prefixes=True,
         )  # fmt: skip
         tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
         await self._send(prepared)
@@ -193,6 +193,7 @@ class DestinationKeeper(PreparingKeeper):
         priority.group_high(self.prepared.cell.processes())
         await reach(Fault.BEFORE_RESTORE)
         self.settings = Settings.from_wire(start.settings)
+        self.proxies.settle(start.prefixes, ())
         await self.prepared.cell.launch(start, self.withheld.without(self.facts.groups or ()))
         return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
 

@@ -423,10 +423,8 @@ class CellInput(CellPipe):
 
     def _withdraw(self) -> None:
         """Remove the unread part of a preview from the guest's pipe. A running guest may read concurrently."""
-        if not self._preview.shown:
-            return
-        left = len(empty_pipe(self._path))
-        self._preview.settle(left)
+        if self._preview.shown:
+            self._preview.settle(len(empty_pipe(self._path)))
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.DATA:

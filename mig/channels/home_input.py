@@ -35,10 +35,19 @@ class HomeInput(HomePipe):
         self._held = False
         self._log: InputLog | None = None
         self._credit = 0  # for replayed input
+        self.prefix = b""
+        """The result of :meth:`peek`, if the first cell has got it. :meth:`attach` removes it from the pipe."""
+
+    def peek(self) -> bytes:
+        """Return the start of the input without consuming it."""
+        return self._preview.peek(MAX_PAYLOAD) or b""
 
     def attach(self, sock: socket.socket) -> None:
         """Start forwarding input to the new cell whose keeper is behind ``sock``."""
         self.detach()
+        if self.prefix:
+            self._preview.remove(self.prefix)
+            self.prefix = b""
         self._gone.clear()
         self._link = PipeLink(sock, self._frame, self._lost, WINDOW, self._set_credit)
         self._link.start()

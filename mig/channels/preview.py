@@ -105,7 +105,7 @@ class HomePreview:
     def take(self, n: int) -> bytes | None:
         """Return a new preview of up to ``n`` bytes; None if the pipe is empty, and no bytes at EOF."""
         self.forget()
-        data = self._peek(min(n, SIZE))
+        data = self.peek(min(n, SIZE))
         if data:
             self._ahead = data
             self._timer = self._loop.call_later(HOME_POLL[0], self._poll, HOME_POLL[0])
@@ -114,10 +114,16 @@ class HomePreview:
     def consumed(self, n: int) -> bytes:
         """Return the ``n`` preview bytes that the guest has read, and remove them from home's pipe unless another reader took them."""
         read, self._ahead = self._ahead[:n], self._ahead[n:]
-        if read and (self._void or self._peek(len(read)) != read or self._take_out(len(read)) != read):
-            losses.report("it and another process have both read the same input from a pipe that they share")
+        if read and not self.remove(read):
             self._withdraw()
         return read
+
+    def remove(self, read: bytes) -> bool:
+        """Remove from home's pipe what the guest has a copy of. Report a loss and return False if another reader has taken it."""
+        if self._void or self.peek(len(read)) != read or self._take_out(len(read)) != read:
+            losses.report("it and another process have both read the same input from a pipe that they share")
+            return False
+        return True
 
     def _take_out(self, n: int) -> bytes:
         try:
@@ -149,13 +155,14 @@ class HomePreview:
         self._timer = None
         if not self._ahead or self._void:
             return
-        if self._peek(len(self._ahead)) != self._ahead:
+        if self.peek(len(self._ahead)) != self._ahead:
             self._withdraw()
             return
         pause = min(pause * 1.5, HOME_POLL[1])
         self._timer = self._loop.call_later(pause, self._poll, pause)
 
-    def _peek(self, n: int) -> bytes | None:
+    def peek(self, n: int) -> bytes | None:
+        """Return up to ``n`` bytes without consuming them; None if the pipe is empty, and no bytes at EOF."""
         if self._pipe is None:
             self._pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         r, w = self._pipe

@@ -68,6 +68,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Whether the guest has home's /dev/shm there."""
     starts: bool = False
     """Whether the destination executes the program in ``prepare``. It then sends ``ready`` without waiting for images."""
+    takes_prefixes: bool = False
+    """Whether the destination delivers that program's ``prefixes``, so that home must not send them again."""
 
 
 MainRoute = tuple[str, int, str, str, int, int, int, bool]

@@ -59,3 +59,5 @@ class Start(Message):
     """Further attributes (``mig.criu.process_attrs``)."""
     realtime: int = 0
     """Home's wall clock, in nanoseconds."""
+    prefixes: dict[int, bytes] = field(default_factory=dict)
+    """The first bytes of input pipes, by external ID."""

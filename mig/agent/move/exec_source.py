@@ -79,10 +79,13 @@ class ExecSource:
         home.resources.externals.record_offsets()
         await home.resources.inherit_locks([facts.pid], locked=False)
         priority.group_high()
+        self._start = dataclasses.replace(self._start, prefixes=home.resources.externals.peek_stdin(facts))
         await self._dest.ask_for_cell(self._request() | SourcesPart(facts=facts, start=self._start).to_map())
         self._on_asked()
-        if not (await self._dest.prepared()).starts:
+        if not (prepared := await self._dest.prepared()).starts:
             raise CannotMove(f"{self._dest.node.name} now runs an older version, which cannot start a job by exec", hint="try again")
+        if prepared.takes_prefixes:
+            home.resources.externals.skip(self._start.prefixes)
         await home.listener.wait_for(1, [e.id for e in facts.externals])
 
     async def _prepare_network(self) -> None:

@@ -125,7 +125,9 @@ class HomeSource(SourceBase):
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
                 await self.home.resources.keep_names(self.names)
-                await self.ship({})
+                prefixes = {} if self.held is None else self.home.resources.externals.peek_stdin(self.facts)
+                self.home.resources.externals.skip(prefixes)
+                await self.ship(prefixes)
             case Step.RESTORE:
                 await all_of(self.dest.ready(), self.check_holders())
             case Step.FILL:

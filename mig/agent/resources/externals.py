@@ -19,6 +19,7 @@ from functools import partial
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets
 from mig.channels.desktop import RemoteClientFilter
+from mig.channels.home_input import HomeInput
 from mig.channels.home_output import HomeOutput
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
@@ -196,6 +197,17 @@ class Externals:
             if [facts.pid, 2] in e.holders and isinstance(end := self._ends.get(e.id), HomePipe | HomeTerminal):
                 return end.fd
         return next((self._files.get(i, -1) for i, f in enumerate(facts.shared_files) if (f.pid, f.fd) == (facts.pid, 2)), -1)
+
+    def peek_stdin(self, facts: ProcessFacts) -> dict[int, bytes]:
+        """Return the start of an unshared standard input by external id, so that a new job's first poll (``read -t 0``) finds it."""
+        ids = [e.id for e in facts.externals if [facts.pid, 0] in e.holders and not e.shared]
+        return {i: data for i in ids if isinstance(end := self._ends.get(i), HomeInput) and (data := end.peek())}
+
+    def skip(self, prefixes: dict[int, bytes]) -> None:
+        """Note that the first cell gets this result of :meth:`peek_stdin`. It stays in the pipe unless the guest arrives there."""
+        for i, end in self._ends.items():
+            if isinstance(end, HomeInput):
+                end.prefix = prefixes.get(i, b"")
 
     def add_file(self, index: int, fd: int) -> None:
         """Take ownership of a description whose offset the guest has come to share while it was away."""
