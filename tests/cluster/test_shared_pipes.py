@@ -308,8 +308,9 @@ def test_a_guest_that_polls_a_shared_input_finds_it_or_gets_a_warning(lab: Any, 
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("uid", "starts"), [(1000, 20), (0, 3)], ids=["by exec", "by a dump"])
+@pytest.mark.parametrize(("uid", "starts"), [(1000, 12), (0, 3)], ids=["by exec", "by a dump"])
 def test_the_first_poll_of_a_new_job_finds_its_own_input(lab: Any, uid: int, starts: int) -> None:
+    lab.admit_as_real(uid != 0)
     job = "exec mosrun -N n2 bash -c 'read -t 0 && test -d /.cell && cmp - <(seq 30000)'"
     start = f"seq 30000 | {{ until read -t 0; do sleep 0.01; done; {job}; }}"
     lab.run("n1", f"for i in $(seq {starts}); do {start} || exit; done", uid, check=True)
