@@ -167,7 +167,8 @@ class HostSource(SourceBase):
                 await self.ship(self.carried())
             case Step.RESTORE:
                 self._stops = LateStops(self.img, self.guest.numbers())  # while the destination works
-                await all_of(self.dest.ready(), self.check_holders())
+                self.last_search.begin()
+                await self.dest.ready()
             case Step.FILL:
                 await self.fill()
             case Step.VERIFY:
@@ -470,6 +471,8 @@ class HostSource(SourceBase):
         elif outcome is Outcome.ARRIVED:
             for s in self.inet.values():
                 s.silence()  # peers must not see the frozen original close its sockets
+        for notice in await self.last_search.notices() if outcome is Outcome.ARRIVED else ():
+            await self.keeper.tell_agent(notice)
         await super().settled(outcome)
         if self._overdue is not None and outcome is Outcome.ARRIVED:
             await self._check_overdue(self._overdue)

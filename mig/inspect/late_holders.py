@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import os
 import re
+import stat
 from collections.abc import Collection, Iterator, Set
 
 from mig.inspect import open_files, process
@@ -47,6 +48,8 @@ class LateHolders:
         self._outside: dict[int, _Outsider] = {}
         self.found: list[str] = []
         """A sentence for each finding of the last search. It may be false if the tree was running."""
+        self.unwatched: list[str] = []
+        """Those that home would not notice after the move. A named pipe or a mapped file with a name brings the guest home."""
 
     def search(
         self, tree: list[int], facts: ProcessFacts, *, served: Collection[int] = (), ignore: Collection[int] = (), agent: int = 0
@@ -61,7 +64,10 @@ class LateHolders:
         self._refresh(tree[0], inside, {os.getsid(0), agent or os.getsid(0)}, file_servers=has_deleted)
         members = tuple(self._members(tree[0], targets))
         common = self._in_common(members)
-        self.found = list(self._judge(members, inside, common, facts, served)) if common else []
+        around = OutsideHolders(members if common else (), inside, guest=self._guest, among=common)
+        found = list(self._judge(members, around, facts, served)) if common else []
+        self.unwatched = list(self._judge(tuple(map(_without_watched, members)), around, facts, served)) if found else []
+        self.found = found
         for pid, keys in () if self.found else common.items():
             self._outside[pid].cleared |= keys
 
@@ -114,7 +120,8 @@ class LateHolders:
 
     def _in_common(self, members: tuple[Member, ...]) -> dict[int, set[str | _Memory]]:
         """Return the names and the memory that each outside process may share with the tree, and that are not cleared yet."""
-        files, mappings = [f for m in members for f in m.files], [v for m in members for v in m.mappings]
+        files = [f for m in members for f in m.files if not stat.S_ISCHR(f.mode) or f.tty_index >= 0]  # everybody has /dev/null
+        mappings = [v for m in members for v in m.mappings]
         names = {f.target.removesuffix(_DELETED) for f in files} | {v.path.removesuffix(_DELETED) for v in mappings}
         names |= {f"/dev/pts/{f.tty_index}" for f in files if f.tty_index >= 0}
         shared = {(v.ino, v.writable) for v in mappings} | {(f.ino, True) for f in files if is_unlinked_memory(f)}
@@ -127,10 +134,7 @@ class LateHolders:
                 common[pid] = keys
         return common
 
-    def _judge(
-        self, members: tuple[Member, ...], inside: Set[int], others: Collection[int], facts: ProcessFacts, served: Collection[int]
-    ) -> Iterator[str]:
-        around = OutsideHolders(members, inside, guest=self._guest, among=others)
+    def _judge(self, members: tuple[Member, ...], around: OutsideHolders, facts: ProcessFacts, served: Collection[int]) -> Iterator[str]:
         semaphores = frozenset(place for place in around.mapped if semaphore_files.key(*place) in facts.semaphores)
         known = {e.key: e.id for e in facts.externals}
         alone = TreeSnapshot(members, guest=self._guest, by_hand=True, known_pipes=known, semaphores=semaphores)
@@ -146,6 +150,11 @@ class LateHolders:
                     holders = scene.same.get((m.pid, f.fd), [])
                 if holders:
                     yield f"{who(m)} now shares {f.target} (descriptor {f.fd}) with {named(holders)}"
+
+
+def _without_watched(m: Member) -> Member:
+    files = tuple(f for f in m.files if not (stat.S_ISFIFO(f.mode) and f.nlink))
+    return dataclasses.replace(m, files=files, mappings=tuple(v for v in m.mappings if v.path.endswith(_DELETED)))
 
 
 def _is_expected(pipe: OpenFile, access: str, facts: ProcessFacts) -> bool:

@@ -52,6 +52,7 @@ from mig.messages.migration import SourcesPart
 from mig.migration import flag_check, home_locks, mapped_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
+from mig.migration.holder_check import HolderCheck
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
@@ -95,6 +96,7 @@ class SourceBase(Freezer):
         self.dumper: Dumper | None = None
         self.shared = SharedPrecopy()
         self.holders = LateHolders(guest=self.is_in_cell)
+        self.last_search = HolderCheck(self.holders, self.search_holders)
         self._links = 0
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
@@ -118,8 +120,7 @@ class SourceBase(Freezer):
         self.unconfirmed: list[str] | None = None
         """See :class:`mig.messages.migration.Go`."""
         self._copy_accepted = False
-        self.bytes = 0
-        self.rounds = 0
+        self.bytes = self.rounds = 0
         self.cpu_before = 0.0
         """CPU seconds that this process and its helpers had used before the move."""
         self.cpu_there = 0.0
@@ -200,9 +201,7 @@ class SourceBase(Freezer):
         self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init, sandbox=self.sandbox.root, owner=owner)
         await self.search_holders()
 
-    async def check_holders(self) -> None:
-        """Raise :class:`Changed` if an outside process has begun to share an object with the frozen tree."""
-        await self.search_holders()
+    def _refuse_holders(self) -> None:
         if self.holders.found:
             raise Changed("another process began to share its files or memory while the move was prepared", reasons=self.holders.found)
 
@@ -267,7 +266,8 @@ class SourceBase(Freezer):
         if self.rings:  # it may have made one since it was asked for
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
         if self.holders.found:  # by the time of the restore, that process may have used the object and exited
-            await self.check_holders()
+            await self.search_holders()
+            self._refuse_holders()
         await self.carrier.frozen()
         if self.at_home:
             names = (self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))
@@ -422,6 +422,7 @@ class SourceBase(Freezer):
             raise MoveFailed("somebody thawed its cgroup meanwhile")
         if self._files is not None and (name := self._files.replaced()):
             raise Changed(f"{name} was renamed or replaced at home in the middle of the move", hint="try again")
+        self._refuse_holders()
         self.dest.verify()
 
     async def write_commit(self) -> None:
@@ -479,6 +480,7 @@ class SourceBase(Freezer):
     async def close(self) -> None:
         """Free what the move used on this side; the outcome does not matter.  Idempotent."""
         self.dest.close()
+        self.last_search.close()
         self.shared.close()
         if not self.lent:
             inet.close(self.inet.values())

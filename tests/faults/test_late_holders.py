@@ -32,16 +32,17 @@ def pair(lab: LabUnderTest) -> Iterator[Pair]:
 
 
 @contextlib.contextmanager
-def moving(faults: Faults, guest: Servant, point: str = "before_freeze") -> Iterator[Future[subprocess.CompletedProcess[str]]]:
+def moving(faults: Faults, guest: Servant, point: str = "before_prepare") -> Iterator[Future[subprocess.CompletedProcess[str]]]:
     """Hold a move at a fault point for the duration of the block, and then wait for its end."""
+    node = "n2" if point == "before_prepare" else HOME
     with ThreadPoolExecutor(1) as background:
-        faults.set(HOME, point, "hang")
+        faults.set(node, point, "hang")
         move = background.submit(faults.lab.run, HOME, f"migrate {guest.pid} n2")
         try:
-            faults.wait(HOME, point)
+            faults.wait(node, point)
             yield move
         finally:
-            faults.clear(HOME, point)
+            faults.clear(node, point)
 
 
 OBSTACLES = {
@@ -81,6 +82,27 @@ def test_a_new_orphan_shares_the_file_offset(lab: LabUnderTest, faults: Faults, 
     lab.wait_for(lambda: other.ask("os.path.getsize('out')"), "the orphan writes")
     guest.do("out.write(b'guest')")
     assert (other.ask("open('out').read()"), guest.end()) == ("orphan\nguest", 0)
+
+
+@pytest.mark.parametrize(("is_slow", "is_shared"), [(False, True), (True, True), (True, False)])
+def test_a_holder_after_the_precopy_is_refused_or_reported(faults: Faults, pair: Pair, is_slow: bool, is_shared: bool) -> None:
+    guest, other = pair
+    guest.do(OBSTACLES["memfd"][0] + "; child = subprocess.Popen('cat', stdin=subprocess.PIPE)")
+    faults.set(HOME, "before_last_search", "hang")
+    with ThreadPoolExecutor(1) as background:
+
+        def search_later() -> None:
+            faults.lab.wait_for(lambda: not is_slow or faults.lab.guests("n2"), "the guest has arrived")
+            faults.clear(HOME, "before_last_search")
+
+        released = background.submit(search_later)
+        with moving(faults, guest, "before_freeze") as move:
+            other.do(OBSTACLES["memfd"][1] * is_shared)
+        released.result()
+    guest.do("child.communicate()")
+    is_refused = "memfd" in move.result().stderr
+    assert guest.end() == (74 if is_shared and not is_refused else 0)
+    assert not (is_slow and is_refused) and ("too late" in guest.last_words()) == (is_shared and not is_refused)
 
 
 @pytest.mark.parametrize(

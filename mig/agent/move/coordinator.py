@@ -183,6 +183,8 @@ class MoveCoordinator:
         g = self._guest
         self._begin_stay(order, source.facts)
         await g.watchers.changed()
+        for notice in await source.last_search.notices():
+            self._resources.conflicts.notify(notice)
         await self._deputy.convert(source)
         g.update(holder=self._deputy.holder)
         # Only now: until the original is dealt with, the journal lets a dead agent's move be recovered.

@@ -129,7 +129,8 @@ class HomeSource(SourceBase):
                 self.home.resources.externals.skip(prefixes)
                 await self.ship(prefixes)
             case Step.RESTORE:
-                await all_of(self.dest.ready(), self.check_holders())
+                self.last_search.begin()
+                await self.dest.ready()
             case Step.FILL:
                 await self.fill()
             case Step.VERIFY:
