@@ -69,7 +69,7 @@ class DestinationKeeper(PreparingKeeper):
         prepared = Prepared(
             took_ms=round(self.prepared.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
-            pins=True, shm=True, starts=start is not None,
+            pins=True, shm=True, starts=start is not None, takes_prefixes=True,
         )  # fmt: skip
         tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
         await self._send(prepared)
@@ -111,6 +111,7 @@ class DestinationKeeper(PreparingKeeper):
         if bind and self.request.syncs_output:
             self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
+        self.proxies.watch_polls(self.tracers.polls)
         if self.older_home is not None:
             await self.older_home.stderr.open(self.proxies, self.facts.pid, self.guest.pid, self._on_stderr_closed)
         if (word := await wire.arecv(self.conn)).get("op") == Fill.op:
@@ -192,6 +193,7 @@ class DestinationKeeper(PreparingKeeper):
         priority.group_high(self.prepared.cell.processes())
         await reach(Fault.BEFORE_RESTORE)
         self.settings = Settings.from_wire(start.settings)
+        self.proxies.settle(start.prefixes, ())
         await self.prepared.cell.launch(start, self.withheld.without(self.facts.groups or ()))
         return Images(files=[], realtime=start.realtime), HomeLocks(), launch.marks(start, self.facts.pid), Ready()
 

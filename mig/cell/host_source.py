@@ -167,6 +167,7 @@ class HostSource(SourceBase):
                 await self.ship(self.carried())
             case Step.RESTORE:
                 self._stops = LateStops(self.img, self.guest.numbers())  # while the destination works
+                self.last_search.begin()
                 await self.dest.ready()
             case Step.FILL:
                 await self.fill()
@@ -174,6 +175,13 @@ class HostSource(SourceBase):
                 self.verify()
                 if self._knows and (renamed := await self._replaced() - self.misnamed):
                     raise _renamed_error(renamed)
+
+    async def search_holders(self) -> None:
+        """Search if the guest uses home's own files. Its deputies keep what it had when it first left."""
+        if self.at_home:
+            with contextlib.suppress(ProcessLookupError):
+                ours = [*self.guest.pids(), *procfs.tree(self.keeper.row.pid)]
+                await asyncio.to_thread(self.holders.search, self.members(), self.facts, ignore=ours, agent=self.proxies.agent_pid)
 
     async def _drain_proxies(self) -> dict[int, bytes]:
         self.check_services()  # only now: a proxy that has closed hands over no unread input
@@ -463,6 +471,8 @@ class HostSource(SourceBase):
         elif outcome is Outcome.ARRIVED:
             for s in self.inet.values():
                 s.silence()  # peers must not see the frozen original close its sockets
+        for notice in await self.last_search.notices() if outcome is Outcome.ARRIVED else ():
+            await self.keeper.tell_agent(notice)
         await super().settled(outcome)
         if self._overdue is not None and outcome is Outcome.ARRIVED:
             await self._check_overdue(self._overdue)

@@ -125,8 +125,11 @@ class HomeSource(SourceBase):
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
                 await self.home.resources.keep_names(self.names)
-                await self.ship({})
+                prefixes = {} if self.held is None else self.home.resources.externals.peek_stdin(self.facts)
+                self.home.resources.externals.skip(prefixes)
+                await self.ship(prefixes)
             case Step.RESTORE:
+                self.last_search.begin()
                 await self.dest.ready()
             case Step.FILL:
                 await self.fill()
@@ -186,8 +189,14 @@ class HomeSource(SourceBase):
         """Also start the converter and list the files of other processes, while the destination prepares its cell."""
         self.converter = Helper()
         await super().start_dumper(cell_init)
-        if self.held is None:  # else it was frozen while it was inspected
-            self._outside = await asyncio.to_thread(overlooked.names_outside, [os.getpid(), *procfs.tree(self.pid)])
+        self._outside = self.holders.open_paths()
+
+    async def search_holders(self) -> None:
+        """Search, unless the process has been frozen since before its inspection."""
+        if self.held is None:
+            served = self.home.resources.externals.files().values()
+            with contextlib.suppress(ProcessLookupError):
+                await asyncio.to_thread(self.holders.search, self.members(), self.facts, served=served)
 
     async def _inspect(self) -> ProcessFacts:
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""

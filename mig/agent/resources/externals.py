@@ -19,6 +19,7 @@ from functools import partial
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets
 from mig.channels.desktop import RemoteClientFilter
+from mig.channels.home_input import HomeInput
 from mig.channels.home_output import HomeOutput
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
@@ -55,13 +56,13 @@ class Externals:
         on_closed: Callable[[list[list[int]]], None],
         on_foreground: Callable[[bool], None],
         on_differs: Callable[[int, int, str], None] = lambda external, at, text: None,
-        on_refused: Callable[[str], object] = log.warning,
+        on_refused: Callable[[str, bool], object] = lambda why, has_lost_data: log.warning(why),
         warn: Callable[[str], object] = log.warning,
     ) -> None:
         self.pid, self._on_closed, self._on_foreground, self._on_differs = pid, on_closed, on_foreground, on_differs
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
         self.on_refused = on_refused
-        """Called with a message for the user when a connection to a service is closed because of what the guest sent on it."""
+        """Called with a message for the user when a connection to a service fails, and with whether data of the guest's is lost."""
         self._made = itertools.count(FIRST_REMOTE_ID)
         self.terminal: HomeTerminal | None = None
         """The controlling terminal among them."""
@@ -122,11 +123,13 @@ class Externals:
             self._ends.pop(number, None)
             self._on_closed(holders)
 
-        def refused(why: str) -> None:
-            self.on_refused(f"its connection to {name} was ended: {why}; a program that needs this must not leave home (mosrun -h)")
+        def refused(why: str, by_guest: bool) -> None:  # nscd answers with a descriptor, and the C library can do without
+            remedy = "a program that needs this must not leave home (mosrun -h)"
+            self.on_refused(f"its connection to {name} was ended: {why}; {remedy}", by_guest)
 
-        def dropped() -> None:
-            self.on_refused(f"it has written to {name}, which reads no more; at home it would have got EPIPE, so check its results")
+        def dropped(error: int) -> None:
+            what = f"it has written to {name}, which reads no more"
+            self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
         s, name = procfs.status(self.pid), _name(service)
         # Only a new connection can be parsed from its start.
@@ -194,6 +197,17 @@ class Externals:
             if [facts.pid, 2] in e.holders and isinstance(end := self._ends.get(e.id), HomePipe | HomeTerminal):
                 return end.fd
         return next((self._files.get(i, -1) for i, f in enumerate(facts.shared_files) if (f.pid, f.fd) == (facts.pid, 2)), -1)
+
+    def peek_stdin(self, facts: ProcessFacts) -> dict[int, bytes]:
+        """Return the start of an unshared standard input by external id, so that a new job's first poll (``read -t 0``) finds it."""
+        ids = [e.id for e in facts.externals if [facts.pid, 0] in e.holders and not e.shared]
+        return {i: data for i in ids if isinstance(end := self._ends.get(i), HomeInput) and (data := end.peek())}
+
+    def skip(self, prefixes: dict[int, bytes]) -> None:
+        """Note that the first cell gets this result of :meth:`peek_stdin`. It stays in the pipe unless the guest arrives there."""
+        for i, end in self._ends.items():
+            if isinstance(end, HomeInput):
+                end.prefix = prefixes.get(i, b"")
 
     def add_file(self, index: int, fd: int) -> None:
         """Take ownership of a description whose offset the guest has come to share while it was away."""

@@ -26,6 +26,7 @@ from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
 from mig.channels.mirror import CellMirror
+from mig.channels.missed_polls import MissedPolls, is_shared_stdin
 from mig.channels.records import interleaved
 from mig.kernel import libc, procfs
 from mig.model import External, twin_key
@@ -176,6 +177,13 @@ class Proxies:
         for p in list(self._live.values()):
             p.start()
 
+    def watch_polls(self, polls: MissedPolls) -> None:
+        """Have a shared standard input report to ``polls``. Call this right after :meth:`start`."""
+        for e in filter(is_shared_stdin, self.externals):
+            if isinstance(p := self._live.get(e.id), CellInput):
+                p.polls = polls
+                return
+
     def _on_lost(self, e: External, error: Exception) -> None:
         if self._is_drained:
             self._closed_by_home.append((e, error))
@@ -230,7 +238,7 @@ class Proxies:
             self._closing = [p for p in (*self._closing, proxy) if p.is_unconfirmed]
 
         lost = partial(self._on_lost, e)
-        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, lost, self.warnings.append, self.barrier)
+        proxy = CellSocket(end, connection, self._keys[e.id], prefix, guest.pids, closed, lost, self.barrier)
         return proxy
 
     async def _finish_closing(self) -> None:
