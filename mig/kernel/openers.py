@@ -261,12 +261,13 @@ class Openers:
 
 def others(
     files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = (), readers: Collection[tuple[int, int]] = (),
-    *, only_writers: bool = False,
+    *, only_writers: bool = False, roots: Collection[int] = (),
 ) -> dict[tuple[int, int], int]:  # fmt: skip
     """Return, for each of these files (device, inode), one process that has it open for writing or mapped shared, if any does.
 
     This is one pass over /proc, about 10 ms on a desktop. ``but`` excludes processes, and ``only``, if given, limits the search. For the
     files in ``readers``, read-only descriptors count too. With ``only_writers``, mappings of such descriptors do not.
+    Nor do the descendants of ``roots``, whenever they were forked.
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
@@ -281,11 +282,16 @@ def others(
             links += [(area, files) for area in areas if not only_writers or _is_writable(f"/proc/{tid}/{area}")]
             for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                    if wanted and (file := libc.identity(f"/proc/{tid}/{link}")) in wanted:
+                    if wanted and (file := libc.identity(f"/proc/{tid}/{link}")) in wanted and _is_outside(pid, roots):
                         out.setdefault(file, pid)
         except OSError:
             continue  # it ended meanwhile
     return out
+
+
+def _is_outside(pid: int, roots: Collection[int]) -> bool:
+    # a process that is gone seems to have no ancestors
+    return not roots or (process_scan.ancestors(pid).isdisjoint(roots) and procfs.state(pid) is not None)
 
 
 def _is_writable(mapping: str) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from mig import losses
-from mig.kernel import as_owner, inotify, openers, process_scan, procfs
+from mig.kernel import as_owner, inotify, openers
 from mig.kernel.ready import readable
 from mig.tasks import Tasks
 
@@ -92,14 +92,9 @@ class NamedPipes:
     async def _report_holders(self) -> None:
         """Report the opens between the move's last search for holders and the start of the watch."""
         watcher, keys, ours = self._watcher, list(self._held), {os.getpid(), *self._originals}
-        while found := await asyncio.to_thread(openers.others, keys, ours, readers=keys):
-            if watcher is not self._watcher or self._comes_home:
-                return
-            for key, pid in found.items():
-                if process_scan.ancestors(pid).isdisjoint(ours) and procfs.state(pid):  # else it may be a helper with our descriptors
-                    self._on_open(_path(self._held[key].fd))
-                    return
-            ours.update(found.values())
+        found = await asyncio.to_thread(openers.others, keys, ours, readers=keys, roots=ours)
+        if found and watcher is self._watcher and not self._comes_home:
+            self._on_open(_path(self._held[next(iter(found))].fd))
 
     def is_held(self, key: tuple[int, int]) -> bool:
         """Return whether the FIFO with this device and inode is held open."""

@@ -98,6 +98,8 @@ class FileState:
 
     def closed(self, *, wrote: bool) -> bool:
         """Record that a process at home has closed the file.  Returns whether a scan for other users is needed."""
+        if self.found:
+            self.found = UNKNOWN  # it may be the one that has closed it
         if wrote and self.writing:
             self.writing -= 1
             return False

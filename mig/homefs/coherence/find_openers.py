@@ -62,7 +62,11 @@ class OpenerScanner:
         """Scan at once and return a user's PID for each of ``keys`` that has one.  Readers count for the files in ``readers``.  Needs
         root.
         """
-        return openers.others(keys, self._ours(), [among] if among else (), readers, only_writers=only_writers)
+        ours, roots = {os.getpid()}, self._roots()
+        for root in roots:
+            with contextlib.suppress(ProcessLookupError):  # the guest has ended
+                ours.update(procfs.tree(root))
+        return openers.others(keys, ours, [among] if among else (), readers, only_writers=only_writers, roots=roots)
 
     def forget(self, key: Key) -> None:
         """Cancel the queued scans for the file ``key``."""
@@ -95,11 +99,9 @@ class OpenerScanner:
                 self._wakeup.wait(min((q.due for q in self._open), default=now + 3600) - now)
         return []
 
-    def _ours(self) -> set[int]:
-        """Return the PIDs to ignore: this process, the agent's tree, and the deputy's tree, which holds the guest's old memory."""
-        ours = {os.getpid()}
-        if self._guest is not None:  # the deputy exits with the guest's root, and its PID may be another's while the guest lives on
-            for root in (os.getppid(), *[self._guest.pid] * pidfd.still(self._guest)):
-                with contextlib.suppress(ProcessLookupError):  # the guest has ended
-                    ours.update(procfs.tree(root))
-        return ours
+    def _roots(self) -> list[int]:
+        """Return the processes whose trees are ignored: the agent, and the deputy, whose child holds the guest's old memory."""
+        if (deputy := self._guest) is None:
+            return []
+        # the deputy exits with the guest's root, and its PID may be another's while the guest lives on
+        return [os.getppid(), *[deputy.pid] * pidfd.still(deputy)]

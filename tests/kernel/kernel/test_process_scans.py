@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from omdiscd.load.procscan import ProcessTable
 
+from mig.homefs.coherence.find_openers import OpenerScanner
 from mig.homefs.undo.rollback import retained_dirs
 from mig.inspect import open_files
 from mig.inspect.facts import gather
@@ -198,3 +199,21 @@ def test_only_the_wanted_files_of_a_sleeping_process_are_read_again(tmp_path):
             targets = dict(open_files.scan((), named=True, inodes={path.stat().st_ino}))[p.pid]
             assert targets[1] == str(path)
     assert 0 not in targets
+
+
+def test_a_child_that_the_deputy_forks_as_a_scan_begins_is_no_user_of_its_files(tmp_path, monkeypatch):
+    """The holder of a moved process's memory is such a child."""
+    (path := tmp_path / "file").write_text("data")
+    code = f"import signal; m = mmap.mmap(os.open('{path}', os.O_RDWR), 0); signal.signal(signal.SIGUSR1, lambda *_: os.fork())"
+    key, list_pids = libc.identity(str(path)), process_scan.pids
+    with running(code) as deputy, contextlib.closing(OpenerScanner(deputy.pid)) as scanner:
+
+        def list_after_fork(but):
+            wait_until_asleep(deputy.pid)
+            deputy.send_signal(signal.SIGUSR1)
+            until(lambda: procfs.children(deputy.pid), "it does not fork")
+            return list_pids(but)
+
+        monkeypatch.setattr(process_scan, "pids", list_after_fork)
+        assert scanner.scan_now([key], [key]) == {}
+        assert openers.others([key], only=procfs.children(deputy.pid))
