@@ -9,10 +9,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from mig import losses, timeouts
+from mig.errors import MoveFailed
 from mig.faults import Fault, reach
 from mig.inspect.late_holders import LateHolders
 from mig.messages.home import Notice
 from mig.tasks import wait_for
+
+_FAILED = "home could not verify that no other process has begun to share its files during its move ({!r})"
 
 
 class HolderCheck:
@@ -34,6 +37,11 @@ class HolderCheck:
             return e
         return None
 
+    def verify(self) -> None:
+        """Before the commit, raise :class:`MoveFailed` if the search has failed."""
+        if self._last is not None and self._last.done() and (error := self._last.result()) is not None:
+            raise MoveFailed(_FAILED.format(error), hint="try again") from error
+
     async def notices(self) -> list[Notice]:
         """After the commit, wait for the search, which needs the frozen original. Return what the guest's user must be told."""
         try:
@@ -41,8 +49,7 @@ class HolderCheck:
         except TimeoutError as e:
             error = e
         if error is not None:
-            text = f"home could not verify that no other process has begun to share its files during its move ({error!r})"
-            return [Notice(kind="error", text=f"{text}; {losses.RUN_AGAIN}", prints=True)]
+            return [Notice(kind="error", text=f"{_FAILED.format(error)}; {losses.RUN_AGAIN}", prints=True)]
         texts = (f"it was found too late to stop its move that {what}; {losses.RUN_AGAIN}" for what in self._holders.unwatched)
         return [Notice(kind="error", text=text, unreliable=True) for text in texts]
 

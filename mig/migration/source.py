@@ -379,9 +379,7 @@ class SourceBase(Freezer):
         shared = self.shared.lacking(self.img)
         self.shared.close()
         self.bytes += await self.dest.ship(
-            self.img,
-            shared=shared,
-            rest=rest,
+            self.img, shared=shared, rest=rest,
             settings=[s.to_map() for s in self.forgotten],
             uses=self.used,
             connections=len(self._plain),
@@ -390,7 +388,7 @@ class SourceBase(Freezer):
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
             cpu_s=self.guest_cpu_s(),
             realtime=time.time_ns(),
-        )
+        )  # fmt: skip
         await flag_check.begin(self.dumper, self.forgotten)
 
     def guest_cpu_s(self) -> float:
@@ -423,6 +421,7 @@ class SourceBase(Freezer):
         if self._files is not None and (name := self._files.replaced()):
             raise Changed(f"{name} was renamed or replaced at home in the middle of the move", hint="try again")
         self._refuse_holders()
+        self.last_search.verify()
         self.dest.verify()
 
     async def write_commit(self) -> None:

@@ -34,7 +34,7 @@ def pair(lab: LabUnderTest) -> Iterator[Pair]:
 @contextlib.contextmanager
 def moving(faults: Faults, guest: Servant, point: str = "before_prepare") -> Iterator[Future[subprocess.CompletedProcess[str]]]:
     """Hold a move at a fault point for the duration of the block, and then wait for its end."""
-    node = "n2" if point == "before_prepare" else HOME
+    node = "n2" if point in ("before_prepare", "at_barrier") else HOME
     with ThreadPoolExecutor(1) as background:
         faults.set(node, point, "hang")
         move = background.submit(faults.lab.run, HOME, f"migrate {guest.pid} n2")
@@ -125,3 +125,15 @@ def test_data_that_both_have_read_from_a_named_pipe_is_reported(faults: Faults, 
     with moving(faults, guest, "before_commit"):
         other.do(f"{FIFO}; os.read(f, 9); os.close(f)")
     assert guest.end() == 74 and "has also read" in guest.last_words()
+
+
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_a_failed_last_search_prevents_the_move(faults: Faults, pair: Pair, has_returned: bool) -> None:
+    guest, _ = pair
+    for to in ("n2", "home") if has_returned else ():
+        guest.move(to)
+    faults.set(HOME, "before_last_search", "fail")
+    with moving(faults, guest, "at_barrier") as move:
+        faults.wait(HOME, "before_last_search")
+    assert move.result().returncode == 4 and "could not verify" in move.result().stderr, move.result()
+    assert (guest.end(), guest.last_words()) == (0, "")
