@@ -152,6 +152,7 @@ class HostSource(SourceBase):
                 await self.keeper.semaphores.drain()
                 expire = self.keeper.ask_agent(self._expire(), departure.Expired)
                 expired, self.rest = await all_of(expire, self._drain_proxies())
+                self.rest |= expired.rest or {}
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
                 if expired.error:
                     raise MoveFailed(expired.error)
@@ -431,7 +432,8 @@ class HostSource(SourceBase):
         heard = not self.dest.looks_up
         if self.keeper.mode == "remote":
             return departure.Expire(heard=heard)
-        return departure.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard)
+        real = [e.id for e in self.facts.externals if e.id not in self.proxies.proxied]
+        return departure.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard, real_pipes=real)
 
     async def check_mapped_locks(self) -> None:
         """As :meth:`SourceBase.check_mapped_locks`. On a host, the locks step checks home's files."""

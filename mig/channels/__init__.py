@@ -12,6 +12,6 @@ Where to start:
 * ``frames.py``, ``link.py`` and ``base.py``: the wire format, the connection and the descriptors; ``flow_control.py``: credit.
 * ``offload.py``: the relay copies the data of a busy pipe.
 * ``home_pipe.py`` and ``cell_pipe.py``, ``home_terminal.py`` and ``cell_terminal.py``, ``sockets.py``: the three kinds of channel.
-* ``demand.py``, ``gate.py`` and ``preview.py``: input on demand.
+* ``demand.py``, ``gate.py`` and ``preview.py``: input on demand; ``unread_input.py``: input that moves with the guest.
 * ``input_replay.py``, ``output_dedup.py`` and ``terminal_replay.py``: replay after a restart.
 """

@@ -20,13 +20,16 @@ from mig.channels.tty_modes import unread
 
 
 class CellInput(CellPipe):
-    """A pipe that the guest reads; ``fd`` is its write end. ``prefix``, the unread input from the previous cell, is delivered first."""
+    """A pipe that the guest reads; ``fd`` is its write end. ``prefix``, the unread input from the previous cell, is delivered first.
+
+    With ``has_ended`` the end of file follows it.
+    """
 
     _link: PipeLink
 
     def __init__(
         self, fd: int, sock: socket.socket, prefix: bytes, shared: bool, pids: Callable[[], Iterable[int]], ends: Callable[[], bool],
-        on_lost: Callable[[Exception], None],
+        on_lost: Callable[[Exception], None], *, has_ended: bool = False,
     ) -> None:  # fmt: skip
         self._window = CreditWindow(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)), WINDOW // 4)
         super().__init__(PipeLink(sock, self._frame, on_lost, WINDOW, self._window.open, self._grant_credit), ends)
@@ -35,8 +38,8 @@ class CellInput(CellPipe):
         self._path = os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC)
         self._sink = Sink(fd, self._written, self._broken)
         self._watch: HangupWatch | None = None
-        self._prefix, self._shared = prefix, shared
-        self._eof = self._reader_gone = self._closed = self._has_waited = False
+        self._prefix, self._shared, self._eof, self._pids = prefix, shared, has_ended, pids
+        self._reader_gone = self._closed = self._has_waited = False
         pipe = demand.pipe(os.fstat(fd).st_ino)
         self._gate = Gate(pids, pipe, self._empty, self._grant, WAIT_TIMEOUT, lambda: self._link.send(Kind.PEEK, number(SIZE)))
         self._preview = CellPreview(self._consumed)
@@ -49,6 +52,19 @@ class CellInput(CellPipe):
         self._watch = HangupWatch(self._sink.fd, self._broken)
         self._put_back(self._prefix)
 
+    def watch_polls(self, polls: MissedPolls) -> None:
+        """Report to ``polls``. Call this after :meth:`start`, before the guest runs."""
+        self.polls = polls
+        if self._sink.open:
+            polls.watch(f"pipe:[{os.fstat(self._path).st_ino}]", self._pids(), self._unread())
+
+    def _unread(self) -> int:
+        return unread(self._sink.fd) + self._sink.pending
+
+    def _judge_polls(self) -> None:
+        if self._sink.open:
+            self.polls.judge(self._unread())
+
     async def drain(self) -> None:
         """Withdraw any preview, and wait until home has consumed from its pipe the part that the guest has read."""
         self._gate.forget()
@@ -56,6 +72,7 @@ class CellInput(CellPipe):
         if self._unconfirmed:
             await self._link.request(Kind.SYNC)
             self._unconfirmed = False
+        self._judge_polls()
 
     async def sync(self) -> None:
         """Withdraw any preview, and wait until home has consumed the part that the guest has read. Home then offers the rest again."""
@@ -66,7 +83,7 @@ class CellInput(CellPipe):
 
     @property
     def ended(self) -> bool:
-        """Whether home has sent EOF."""
+        """Whether all input has arrived."""
         return self._eof
 
     def rest(self) -> bytes:
@@ -98,6 +115,7 @@ class CellInput(CellPipe):
         if self.polls.has_news:  # home may have more to offer
             await self._link.request(Kind.SYNC)
         await super().finish()
+        self._judge_polls()
         self.polls.on_exit()
 
     def close(self) -> None:
@@ -133,7 +151,6 @@ class CellInput(CellPipe):
     def _grant(self, n: int) -> None:
         self._gate.timeout, self._has_waited = max(self._gate.timeout, WAIT_TIMEOUT), True
         self.polls.on_supply()
-        self.polls.on_read()
         self._link.send(Kind.CREDIT, number(n))
 
     def _show(self, data: bytes) -> None:
@@ -159,7 +176,10 @@ class CellInput(CellPipe):
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.DATA:
             self._window.received(len(frame.payload))
+            self.polls.on_data()
             self._sink.put(frame.payload)
+            if self._sink.open:
+                self.polls.on_written(len(frame.payload))
             self._gate.delivered()
         elif frame.kind is Kind.EOF:
             self._eof = True
@@ -167,8 +187,9 @@ class CellInput(CellPipe):
             self.polls.on_read()
             self._finish_sink()
         elif frame.kind is Kind.WANT:
-            self.polls.on_offer()
-            self._gate.ask()
+            if not self._eof:  # else it offers the end of file that has come with the guest
+                self.polls.on_offer()
+                self._gate.ask()
         elif frame.kind is Kind.PREVIEW:
             self._show(frame.payload)
         elif frame.kind is Kind.RETRACT:
@@ -198,5 +219,6 @@ class CellInput(CellPipe):
         if not self._reader_gone:
             self._reader_gone = True
             self._preview.settle()
+            self._judge_polls()
             self._close_sink()
             self._on_close(Kind.BROKEN)

@@ -241,16 +241,17 @@ def cell_pipe(
     ends: Callable[[], bool] = lambda: False,
     on_lost: Callable[[Exception], None] = _nothing,
     cgroup: str = "",
+    has_ended: bool = False,
 ) -> CellPipe:
     """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
     :meth:`CellPipe.start`.
 
     ``sock`` is the connection to the home agent. ``pids`` returns the guest's PIDs on this node, which are in ``cgroup``. ``prefix``
-    matters only for "r". For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
+    and ``has_ended`` matter only for "r". For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":
-        return CellInput(fd, sock, prefix, shared, pids, ends, on_lost)
+        return CellInput(fd, sock, prefix, shared, pids, ends, on_lost, has_ended=has_ended)
     output = CellOutput(fd, sock, pids, ends, on_lost, cgroup)
     if shared:
         output.share()

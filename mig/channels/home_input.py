@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 from collections.abc import Callable
 
@@ -12,6 +13,7 @@ from mig.channels.home_end import HomePipe, placeholder_pipe
 from mig.channels.input_replay import InputLog
 from mig.channels.offload import PipeLink
 from mig.channels.preview import HomePreview
+from mig.channels.tty_modes import unread
 
 
 class HomeInput(HomePipe):
@@ -36,11 +38,29 @@ class HomeInput(HomePipe):
         self._log: InputLog | None = None
         self._credit = 0  # for replayed input
         self.prefix = b""
-        """The result of :meth:`peek`, if the first cell has got it. :meth:`attach` removes it from the pipe."""
+        """The result of :meth:`peek`, if the next cell has got it. :meth:`attach` removes it from the pipe."""
 
-    def peek(self) -> bytes:
-        """Return the start of the input without consuming it."""
-        return self._preview.peek(MAX_PAYLOAD) or b""
+    @property
+    def available(self) -> int:
+        """The number of bytes in the pipe that only the guest can read."""
+        return unread(self._source.fd) if isinstance(self._source, Source) and self._source.open else 0
+
+    @property
+    def is_withholding(self) -> bool:
+        """Whether the pipe has input that other processes could read too."""
+        return isinstance(self._source, DemandedSource) and self._source.open and unread(self._source.fd) > 0
+
+    def peek(self, n: int) -> bytes:
+        """Return up to ``n`` of the :attr:`available` bytes without consuming them."""
+        return (self._preview.peek(n) or b"") if n else b""
+
+    def ends_after(self, n: int) -> bool:
+        """Return whether the pipe has no writer, and exactly ``n`` bytes."""
+        if not self._source.open:
+            return self._eof
+        hangup = select.poll()
+        hangup.register(self._source.fd, select.POLLHUP)
+        return bool(hangup.poll(0)) and unread(self._source.fd) == n  # in this order, because a writer may add more
 
     def attach(self, sock: socket.socket) -> None:
         """Start forwarding input to the new cell whose keeper is behind ``sock``."""

@@ -13,6 +13,8 @@ a change in the pipe's first bytes, and the guest's result is marked as unreliab
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import fcntl
 import os
 import select
 from collections.abc import Callable
@@ -166,6 +168,9 @@ class HomePreview:
         if self._pipe is None:
             self._pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         r, w = self._pipe
+        if n > SIZE:
+            with contextlib.suppress(PermissionError):  # above fs.pipe-max-size: the result is shorter
+                fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, fcntl.fcntl(self._fd, fcntl.F_GETPIPE_SZ))
         try:
             duplicated = libc.tee(self._fd, w, n, libc.SPLICE_F_NONBLOCK)
         except BlockingIOError:

@@ -177,6 +177,8 @@ class Expired(Message, op="expired", by="the agent"):
     """Unlinked files that the guest shares with processes at home."""
     error: str = ""
     """Why the move must be rolled back, if it must."""
+    rest: dict[int, bytes] | None = None
+    """The unread input in ``real_pipes``, which the keeper must send with the images."""
 
 
 @record(frozen=True, kw_only=True)
@@ -187,6 +189,8 @@ class Expire(Message, op="expire", by="the keeper", answered=(Expired,)):
     """At home only: processes of the guest, which have named pipes open."""
     unread: dict[int, int] | None = None
     """With ``leaves``: the unread bytes in each of the guest's pipes, by inode."""
+    real_pipes: list[int] | None = None
+    """With ``leaves``: the IDs of the externals that are not proxied."""
     heard: bool = True
     """Whether to include entries for which the host would get an invalidation on a change anyway."""
 

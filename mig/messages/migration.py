@@ -313,7 +313,7 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     files: list[Any]
     """Name and size of each."""
     rest: dict[int, bytes] = field(default_factory=dict)
-    """Input that the guest has not read, by the number of its pipe or terminal. See also :data:`WARNINGS`."""
+    """Unread input, by the number of its pipe or terminal (``mig.channels.unread_input``). See also :data:`WARNINGS`."""
     settings: list[Any] | None = None
     """What CRIU does not carry (``mig.criu.process_attrs``)."""
     sockets: list[dict[str, Any]] = field(default_factory=list)

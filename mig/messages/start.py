@@ -60,4 +60,4 @@ class Start(Message):
     realtime: int = 0
     """Home's wall clock, in nanoseconds."""
     prefixes: dict[int, bytes] = field(default_factory=dict)
-    """The first bytes of input pipes, by external ID."""
+    """The contents of its input pipes (``mig.channels.unread_input``)."""

@@ -79,7 +79,7 @@ class ExecSource:
         home.resources.externals.record_offsets()
         await home.resources.inherit_locks([facts.pid], locked=False)
         priority.group_high()
-        self._start = dataclasses.replace(self._start, prefixes=home.resources.externals.peek_stdin(facts))
+        self._start = dataclasses.replace(self._start, prefixes=home.resources.externals.peek_input())
         await self._dest.ask_for_cell(self._request() | SourcesPart(facts=facts, start=self._start).to_map())
         self._on_asked()
         if not (prepared := await self._dest.prepared()).starts:

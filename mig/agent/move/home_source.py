@@ -125,7 +125,7 @@ class HomeSource(SourceBase):
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
                 await self.home.resources.keep_names(self.names)
-                prefixes = {} if self.held is None else self.home.resources.externals.peek_stdin(self.facts)
+                prefixes = self.home.resources.externals.peek_input()
                 self.home.resources.externals.skip(prefixes)
                 await self.ship(prefixes)
             case Step.RESTORE:

@@ -18,6 +18,7 @@ from functools import partial
 
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets
+from mig.channels import unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
 from mig.channels.home_output import HomeOutput
@@ -198,13 +199,21 @@ class Externals:
                 return end.fd
         return next((self._files.get(i, -1) for i, f in enumerate(facts.shared_files) if (f.pid, f.fd) == (facts.pid, 2)), -1)
 
-    def peek_stdin(self, facts: ProcessFacts) -> dict[int, bytes]:
-        """Return the start of an unshared standard input by external id, so that a new job's first poll (``read -t 0``) finds it."""
-        ids = [e.id for e in facts.externals if [facts.pid, 0] in e.holders and not e.shared]
-        return {i: data for i in ids if isinstance(end := self._ends.get(i), HomeInput) and (data := end.peek())}
+    def peek_input(self, ids: Collection[int] | None = None) -> dict[int, bytes]:
+        """Return the :mod:`~mig.channels.unread_input` of a stopped guest that has the real pipes ``ids``, by default all."""
+        ends = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and (ids is None or i in ids)}
+        found = {}
+        for i, n in unread_input.shares({i: end.available for i, end in ends.items()}).items():
+            if data := ends[i].peek(n):
+                found[i] = data
+            if ends[i].ends_after(len(data)):
+                found[unread_input.state_key(i)] = unread_input.ENDED
+            elif ends[i].is_withholding:
+                found[unread_input.state_key(i)] = unread_input.WITHHELD
+        return found
 
     def skip(self, prefixes: dict[int, bytes]) -> None:
-        """Note that the first cell gets this result of :meth:`peek_stdin`. It stays in the pipe unless the guest arrives there."""
+        """Note that the next cell gets this result of :meth:`peek_input`. It stays in the pipes unless the guest arrives there."""
         for i, end in self._ends.items():
             if isinstance(end, HomeInput):
                 end.prefix = prefixes.get(i, b"")

@@ -331,16 +331,19 @@ class Resources:
                     self.network.make_room()
                 originals = self._originals if self._keepers.is_local(k) else []
                 await k.send(cell_setup.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
-            case departure.Expire(leaves=leaves, unread=unread, heard=heard):
+            case departure.Expire(leaves=leaves, unread=unread, heard=heard, real_pipes=real_pipes):
                 try:
                     misnamed, error = await self.expire_names(heard=heard), ""
                 except MoveFailed as e:
                     misnamed, error = [], e.message
                 self._originals = await self.shared_unlinked()
+                rest = None
                 if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
-                await k.send(departure.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error))
+                    self.externals.skip(rest := self.externals.peek_input(real_pipes or ()))
+                expired = departure.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals, error=error, rest=rest)
+                await k.send(expired)
             case departure.AskReplaced():
                 await k.send(departure.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
             case departure.KeepNames(names=names):

@@ -21,7 +21,7 @@ from mig import losses
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
 from mig.cell.resources.output_order import OutputOrder
-from mig.channels import demand
+from mig.channels import demand, unread_input
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
@@ -67,6 +67,7 @@ class Proxies:
         self.warnings: list[str] = []
         """The warnings that the user has yet to get."""
         self.prefixes: dict[int, bytes] = {}
+        self._states: dict[int, bytes] = {}  # of the input pipes, at the arrival
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
         self._real: dict[int, int] = {}  # home's own end (mode home)
@@ -132,7 +133,7 @@ class Proxies:
 
         ``rest`` is unread input to put back into the pipes. ``busy`` lists the outputs for which the agent still buffers data.
         """
-        self.prefixes = {i: b for i, b in rest.items() if b}
+        self.prefixes, self._states = {i: b for i, b in rest.items() if b}, unread_input.states(rest)
         if self.mode != "home":
             return set()
         alternatives = set()
@@ -164,7 +165,7 @@ class Proxies:
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = cell_pipe(
                     end, sock, e.dir, prefix=prefix, shared=e.shared, pids=guest.pids, ends=guest.ends, on_lost=lost,
-                    cgroup=str(guest.cell.guest_cgroup.path),
+                    cgroup=str(guest.cell.guest_cgroup.path), has_ended=self._states.get(e.id) == unread_input.ENDED,
                 )  # fmt: skip
             elif e.kind == "socket":
                 prefix = self.prefixes.pop(e.id, b"")
@@ -179,10 +180,14 @@ class Proxies:
 
     def watch_polls(self, polls: MissedPolls) -> None:
         """Have a shared standard input report to ``polls``. Call this right after :meth:`start`."""
+        polls.is_missed = unread_input.MISSED in self._states.values()
         for e in filter(is_shared_stdin, self.externals):
             if isinstance(p := self._live.get(e.id), CellInput):
-                p.polls = polls
+                p.watch_polls(polls)
+                if self._states.get(e.id) == unread_input.WITHHELD:
+                    polls.on_offer()
                 return
+        polls.on_exit()  # it has closed the pipe, or has the real one, where we cannot see it read
 
     def _on_lost(self, e: External, error: Exception) -> None:
         if self._is_drained:
@@ -278,6 +283,8 @@ class Proxies:
             await p.drain()
             if left := p.rest():
                 rest[i] = left
+            if isinstance(p, CellInput) and (p.ended or p.polls.is_missed):
+                rest[unread_input.state_key(i)] = unread_input.ENDED if p.ended else unread_input.MISSED
         await self._finish_closing()
         await self._pass_barriers()
         return rest
