@@ -76,6 +76,8 @@ class SocketEnd:
     * ``on_refused(why, is_remote)``: the connection was closed because of what our peer, or the other end's, has sent.
     * ``on_reset()``: the stream is about to be closed, and the other end's peer has not read all that ours has sent.
     * ``on_dropped(errno)``: data is dropped, because our peer has shut down its reading or closed its datagram socket. Called once.
+    * ``reconnect()``: connects the datagram socket to its closed peer's successor. If it returns False, the data is dropped without
+      ``on_dropped``. May raise ``OSError``.
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
     """
@@ -90,6 +92,7 @@ class SocketEnd:
         on_refused: Callable[[str, bool], None] = _nothing,
         on_reset: Callable[[], None] = _nothing,
         on_dropped: Callable[[int], None] = _nothing,
+        reconnect: Callable[[], bool] | None = None,
         change: Callable[[bytes], bytes] = bytes,
         barrier: Barrier | None = None,
     ) -> None:
@@ -99,7 +102,7 @@ class SocketEnd:
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
-        self._on_reset, self._on_dropped = on_reset, on_dropped
+        self._on_reset, self._on_dropped, self._reconnect = on_reset, on_dropped, reconnect
         self._loop = asyncio.get_running_loop()
         self._link: Link | None = None
         self._barrier = barrier
@@ -321,7 +324,11 @@ class SocketEnd:
                     continue
                 if e.errno not in _GONE:
                     raise
-                if e.errno == errno.ECONNREFUSED or (e.errno == errno.EPIPE and self._send_shutdown()):
+                if e.errno in (errno.ECONNREFUSED, errno.ENOTCONN) and self._reconnect is not None:
+                    if self._find_successor(self._reconnect):
+                        continue
+                    self._over = True
+                elif e.errno == errno.ECONNREFUSED or (e.errno == errno.EPIPE and self._send_shutdown()):
                     self._on_dropped(e.errno)
                     self._on_dropped = _nothing
                 n, self._has_left_unread = len(data), True  # nobody will ever read it: as good as written
@@ -335,6 +342,15 @@ class SocketEnd:
             self._allowance.written(written)
         if not self._out or self.closed:
             self._all_written()
+
+    def _find_successor(self, reconnect: Callable[[], bool]) -> bool:
+        try:
+            return reconnect()
+        except OSError as e:
+            log.warning("the successor of a datagram service cannot be reached: %s", e)
+            self._on_dropped(errno.ECONNREFUSED)
+            self._on_dropped = _nothing
+            return False
 
     def _all_written(self) -> None:
         for f in self._flushed:

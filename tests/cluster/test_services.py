@@ -158,6 +158,40 @@ def test_what_a_guest_logs_is_in_homes_log(lab: Any, service: Servant, guest: Se
         service.do("os.unlink('/dev/log')")
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("path", "steps"),
+    [
+        ("/dev/log", "log n2 restart log restart log stop lose"),
+        ("/dev/log", "n2 open restart log"),
+        ("/dev/log", "n2 open stop lose"),
+        ("/tmp/services/log", "n2 log restart log n3 log restart log home restart log"),
+        ("/tmp/services/log", "n2 log forbid lose"),
+    ],
+)
+def test_syslog_outlasts_a_restart_of_the_logger(lab: Any, service: Servant, path: str, steps: str) -> None:
+    start = f"d = offers({path!r}, socket.SOCK_DGRAM); d.settimeout(20)"
+    restart = f"d.close(); os.unlink({path!r}); {start}"
+    loggers = {"restart": restart, "stop": "d.close()", "forbid": f"{restart}; os.chmod({path!r}, 0o600)"}
+    service.do(f"os.path.lexists('/dev/log') and os.unlink('/dev/log'); {start}")
+    service.do(f"os.path.exists('/dev/log') or os.symlink({path!r}, '/dev/log')")
+    with servant(lab) as guest:
+        guest.do("import syslog")
+        for n, step in enumerate(steps.split()):
+            if step in loggers:
+                service.do(loggers[step])
+            elif step == "open":
+                guest.do("syslog.openlog('guest', syslog.LOG_NDELAY)")
+            elif step in ("log", "lose"):
+                guest.do(f"syslog.syslog('line {n}')")
+                assert step == "lose" or service.ask("d.recv(100)").endswith(b"line %d" % n)
+            else:
+                guest.move(step)
+        assert (guest.end(), guest.last_words()) == (0, "")
+    assert not service.ask("d.fileno() >= 0 and len(select.select([d], [], [], 0)[0])")
+    service.do("os.unlink('/dev/log')")
+
+
 @pytest.mark.parametrize("kind", first(1, ["STREAM", "SEQPACKET", "DGRAM"]))
 @pytest.mark.parametrize("made", first(1, ["home", "n2"]))
 @pytest.mark.thorough

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.agent.listener import KeeperListener
-from mig.agent.resources import private_offsets
+from mig.agent.resources import private_offsets, system_log
 from mig.channels import unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
@@ -119,7 +119,7 @@ class Externals:
             on_differs=differs,
         )
 
-    def _socket(self, number: int, service: socket.socket, holders: list[list[int]]) -> SocketEnd:
+    def _socket(self, number: int, service: socket.socket, holders: list[list[int]], name: str = "") -> SocketEnd:
         def closed() -> None:
             self._ends.pop(number, None)
             self._on_closed(holders)
@@ -132,16 +132,22 @@ class Externals:
             what = f"it has written to {name}, which reads no more"
             self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
-        s, name = procfs.status(self.pid), _name(service)
+        s, name = procfs.status(self.pid), name or _name(service)
         # Only a new connection can be parsed from its start.
         change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
-        return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped)
+        return SocketEnd(
+            service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped,
+            reconnect=(lambda: system_log.reconnect(service, self.pid)) if system_log.is_logger(name, service.type) else None,
+        )  # fmt: skip
 
-    def adopt(self, service: socket.socket) -> tuple[int, SocketEnd]:
-        """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach."""
+    def adopt(self, service: socket.socket, name: str = "") -> tuple[int, SocketEnd]:
+        """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach.
+
+        ``name`` is the service's address, if the socket is not connected yet.
+        """
         number = next(self._made)
-        end = self._ends[number] = self._socket(number, service, [])
+        end = self._ends[number] = self._socket(number, service, [], name)
         return number, end
 
     def set_deputy(self, pid: int) -> None:

@@ -14,6 +14,7 @@ import socket
 from typing import TYPE_CHECKING
 
 from mig import wire
+from mig.agent.resources import system_log
 from mig.kernel import libc, procfs
 from mig.messages.file_server import Service, ServiceFile
 from mig.messages.home import Hello, Reached
@@ -51,14 +52,14 @@ class Services:
     async def _serve(self, files: FileServerLink, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
         try:
             self._check(uid)
-            service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
+            service, name = (await self._reach(which, kind), "") if isinstance(which, bytes) else await self._reach_file(files, which, kind)
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("unix socket %r cannot be reached for the guest: %s", which, e or type(e).__name__)
             # The guest's connect(2) has already succeeded, and so may a write.
             self._report(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
             connection.close()
             return
-        made, end = self._externals.adopt(service)
+        made, end = self._externals.adopt(service, name)
         try:
             await wire.asend(connection, **Reached(id=made).to_map())
         except OSError:
@@ -79,15 +80,18 @@ class Services:
         if deputy.seccomp:
             raise PermissionError("the guest's deputy has its seccomp filter")
 
-    async def _reach_file(self, files: FileServerLink, number: int, kind: int) -> socket.socket:
+    async def _reach_file(self, files: FileServerLink, number: int, kind: int) -> tuple[socket.socket, str]:
+        """Return the arguments for :meth:`Externals.adopt`."""
         fd = (await files.ask(Service(number=number), ServiceFile)).fd
         if fd < 0:
             raise OSError("it is gone")
         file = libc.pidfd_getfd(files.proc.pid, fd)
         try:
-            return await self._reach(file, kind)
+            return await self._reach(file, kind), ""
         except OSError as e:
             e.filename = os.readlink(f"/proc/self/fd/{file}")
+            if isinstance(e, ConnectionRefusedError) and system_log.is_logger(e.filename.removesuffix(" (deleted)"), kind):
+                return socket.socket(socket.AF_UNIX, kind), system_log.PATH  # the first datagram connects it to the next logger
             raise
         finally:
             os.close(file)
