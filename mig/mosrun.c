@@ -267,8 +267,9 @@ int main(int argc, char **argv)
 		leave_it(argv);
 	}
 	sigaction(SIGINT, &old, NULL);
-	if (o.link >= 0 && await_start(o.link, program, argv + i) && !strchr(o.switches, 'q') && tcgetpgrp(STDERR_FILENO) == getpgrp())
-		fprintf(stderr, "mosrun: process %d could not start on another node, and runs here; mosctl events gives the reason\n", getpid());
+	const char *failure = o.link >= 0 ? await_start(o.link, program, argv + i) : NULL;
+	if (failure && !strchr(o.switches, 'q') && tcgetpgrp(STDERR_FILENO) == getpgrp())
+		fputs(failure, stderr);
 	execv(program, argv + i);
 	if (errno == ENOEXEC) { /* a script without #!: a shell runs it, as execvp(3) and every shell do */
 		argv[i] = program;

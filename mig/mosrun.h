@@ -6,5 +6,5 @@ int offer_start(const char *program, char **argv);
 /* Undo offer_start before executing another program. */
 void withdraw_start(int offer);
 
-/* Wait for the outcome of that offer. Returns only if the program is to be executed here: 1 if the start has failed, else 0. */
-int await_start(int offer, const char *program, char **argv);
+/* Wait for the outcome of that offer. Returns only if the program is to be executed here: a message if the start has failed, else NULL. */
+const char *await_start(int offer, const char *program, char **argv);

@@ -24,6 +24,7 @@
 enum { COMMIT = 'C', ROLLBACK = 'U', DEPUTY = 'D', FAILED = 'X', RUNS_HERE = 'R' };
 
 static int our_end;
+static struct { char order, head[15], message[1024]; } received; /* the last packet; FAILED has a message for the user */
 static char header[257]; /* what the kernel reads of a program */
 static unsigned long blocked; /* the signal mask that the program is to have */
 
@@ -140,9 +141,8 @@ static void become_deputy(int binary, const char *program, char **argv)
 /* Return the first byte of the next packet, or 0 at the end of the link, and store an attached descriptor in `fd`. */
 static int next_order(int *fd)
 {
-	char order = 0;
 	union { struct cmsghdr header; char space[CMSG_SPACE(sizeof(int))]; } attached;
-	struct iovec part = {&order, 1};
+	struct iovec part = {memset(&received, 0, sizeof received), sizeof received - 1};
 	struct msghdr m = {.msg_iov = &part, .msg_iovlen = 1, .msg_control = &attached, .msg_controllen = sizeof attached};
 	ssize_t n;
 
@@ -151,10 +151,10 @@ static int next_order(int *fd)
 		;
 	if (n > 0 && CMSG_FIRSTHDR(&m))
 		memcpy(fd, CMSG_DATA(&attached.header), sizeof *fd);
-	return order;
+	return received.order;
 }
 
-int await_start(int offer, const char *program, char **argv)
+const char *await_start(int offer, const char *program, char **argv)
 {
 	int order, binary = -1, is_committed = 0;
 
@@ -165,7 +165,10 @@ int await_start(int offer, const char *program, char **argv)
 	if (!is_committed) {
 		send(our_end, &(char){RUNS_HERE}, 1, MSG_DONTWAIT | MSG_NOSIGNAL); /* nobody may be listening */
 		set_mask(blocked);
-		return order == FAILED;
+		if (order != FAILED)
+			return NULL;
+		return *received.message ? received.message /* an older omdiscd sends none */
+					 : "mosrun: the job could not start on another node, and runs here; mosctl events gives the reason\n";
 	}
 	if (order == DEPUTY)
 		become_deputy(binary, program, argv);

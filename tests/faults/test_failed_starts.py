@@ -47,7 +47,18 @@ def test_a_user_at_a_terminal_is_told_that_the_job_runs_at_home(lab, faults):
     faults.set("n2", "before_prepare", "fail")
     job = "import pty; pty.spawn(['sh', '-c', 'mosrun -N n2 echo done; exit'])"
     told, output = lab.run(HOME, ["/usr/bin/python3", "-c", job], 1000, check=True).stdout.splitlines()
-    assert "could not start on another node, and runs here" in told and output == "done"
+    assert "could not start on n2, and runs here" in told and "before_prepare" in told and output == "done"
+    nothing_left(lab)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("command", "is_told"), [("-N n2 true", True), ("-qN n2 true", False), ("-N n2 true 2>&1 | cat", False)])
+def test_so_is_one_whose_job_starts_by_a_dump(lab: Any, faults: Faults, command: str, is_told: bool) -> None:
+    lab.admit_as_real(False)
+    faults.set("n2", "before_restore", "fail")
+    job = f"import pty; pty.spawn(['sh', '-c', 'mosrun {command}; exit'])"
+    told = lab.run(HOME, ["/usr/bin/python3", "-c", job], 0, check=True).stdout
+    assert ("could not start on n2, and runs here" in told and "before_restore" in told) if is_told else not told
     nothing_left(lab)
 
 

@@ -17,6 +17,7 @@ from mig.deputy.link import MAX_PACKET, exit_packet
 from mig.errors import CannotMove, MigError, OutcomeUnknown
 from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.fullio import write_all
 from mig.migration import starter
 from mig.model import GuestState, NodeInfo
 from mig.tasks import beat, wait_for
@@ -24,7 +25,7 @@ from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.procscan import runs
-from omdiscd.moves import job_table
+from omdiscd.moves import failed_start, job_table
 from omdiscd.moves.job_table import Job
 from omdiscd.moves.mover import STARTING, Mover
 
@@ -158,7 +159,7 @@ class Jobs:
             except OutcomeUnknown as e:
                 log.error("job %d: %s", pid, e)  # its agent resolves that
             except (MigError, OSError) as e:
-                if await _release(link):
+                if await _release(link, failed_start.message(pid, to.name, _reason(e))):
                     self._report_at_home(pid, to, e)
                 else:
                     log.warning("job %d has ended during its start: %s", pid, e)
@@ -166,8 +167,7 @@ class Jobs:
 
     def _report_at_home(self, pid: int, to: NodeInfo, e: MigError | OSError) -> None:
         log.warning("job %d starts at home: %s", pid, e)
-        reasons = "; ".join(getattr(e, "reasons", []))
-        self.events.add("job", pid=pid, home=self._me().name, to=to.name, outcome="starts at home", reason=reasons or str(e))
+        self.events.add("job", pid=pid, home=self._me().name, to=to.name, outcome="starts at home", reason=_reason(e))
 
     async def _hold(self, job: Job, to: NodeInfo) -> Awaitable[None]:
         """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then."""
@@ -191,7 +191,7 @@ class Jobs:
     async def _send_away(
         self, job: Job, to: NodeInfo, group: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        given = False
+        given, terminal = False, -1
         self._held.add(job.pid)
 
         def hand_over() -> None:
@@ -203,6 +203,8 @@ class Jobs:
 
         try:
             await _expect(reader, b"H", timeouts.EXEC())
+            if not job.quiet and to.id != self._me().id:  # now, because a short job exits before we hear of its rollback
+                terminal = await asyncio.to_thread(failed_start.open_terminal, job.pid)
             frozen = "" if procfs.children(job.pid) else str(group.path)
             if not frozen:  # its children, as of `> >(tee log)`, are running programs, so the tree needs an ordinary move
                 given = True
@@ -225,6 +227,9 @@ class Jobs:
             log.error("job %d: %s", job.pid, e)
         except (MigError, OSError) as e:
             self._report_at_home(job.pid, to, e)
+            if terminal >= 0:
+                with contextlib.suppress(OSError):  # it is full or hung up; the event remains
+                    write_all(terminal, failed_start.message(job.pid, to.name, _reason(e)))
             if holder in self.spawner.pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(holder, signal.SIGKILL)
@@ -232,12 +237,18 @@ class Jobs:
         finally:
             self._held.discard(job.pid)
             writer.close()
+            if terminal >= 0:
+                os.close(terminal)
 
 
-async def _release(link: socket.socket) -> bool:
+def _reason(e: MigError | OSError) -> str:
+    return "; ".join(getattr(e, "reasons", [])) or str(e)
+
+
+async def _release(link: socket.socket, message: bytes) -> bool:
     """Tell the ``mosrun`` behind ``link`` that its start has failed, and return whether it runs the program here instead of dying."""
     try:
-        link.send(exit_packet(signal.SIGKILL))  # atomic: a packet; a process that has become the deputy understands it too
+        link.send(exit_packet(signal.SIGKILL) + message)  # atomic: a packet; a process that has become the deputy understands it too
         async with asyncio.timeout(timeouts.LOCAL()):
             while (packet := await asyncio.get_running_loop().sock_recv(link, MAX_PACKET)) not in (b"", starter.RUNS_HERE):
                 pass  # its arguments, if no agent has read them
