@@ -58,7 +58,7 @@ def test_so_is_one_whose_job_starts_by_a_dump(lab: Any, faults: Faults, command:
     faults.set("n2", "before_restore", "fail")
     job = f"import pty; pty.spawn(['sh', '-c', 'mosrun {command}; exit'])"
     told = lab.run(HOME, ["/usr/bin/python3", "-c", job], 0, check=True).stdout
-    assert ("could not start on n2, and runs here" in told and "before_restore" in told) if is_told else not told
+    assert ("could not start on n2, and runs here" in told and "before_restore" in told) if is_told else not told, told
     nothing_left(lab)
 
 

@@ -142,6 +142,8 @@ class MoveCoordinator:
             await source.close()
             if not pidfd.still(g.who) or procfs.state(g.pid) in (None, "Z"):
                 why = [result.error] if isinstance(result.cause, CriuKilled) else []
+                if order.held is not None:  # a short job has run to its end since the rollback
+                    why = getattr(result.cause, "reasons", None) or [result.error]
                 raise MoveFailed(f"{g.name} ended while it was being moved to {to.name}; nothing runs there", reasons=why)
             if not isinstance(result.cause, (Changed, ProcessLookupError)) or attempt == TRIES - 1:
                 raise as_error(result, what, g.node.name)
