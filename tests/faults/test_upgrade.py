@@ -133,6 +133,15 @@ def test_busy_pipes_work_between_versions(old, new):
     assert streams_intact(old, ("n2", "n3", "n2"))
 
 
+def test_an_old_host_delivers_unread_input_once(old):
+    install(old, ROOT, paths.libexec(), __version__, only=HOME)
+    with servant(old) as guest:
+        guest.do("r, w = os.pipe(); os.write(w, b'unread'); os.close(w)")
+        for to in ("n2", "home", "n3"):
+            guest.move(to)
+        assert (guest.ask("open(r).read()"), guest.end()) == ("unread", 0)
+
+
 def refusal(lab, guest, to):
     with pytest.raises(MigError) as refused:
         lab.ask(HOME, "migrate", wait=60, pid=guest.pid, to=to)
