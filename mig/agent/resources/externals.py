@@ -17,7 +17,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.agent.listener import KeeperListener
-from mig.agent.resources import private_offsets
+from mig.agent.resources import private_offsets, system_log
+from mig.channels import unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
 from mig.channels.home_output import HomeOutput
@@ -118,7 +119,7 @@ class Externals:
             on_differs=differs,
         )
 
-    def _socket(self, number: int, service: socket.socket, holders: list[list[int]]) -> SocketEnd:
+    def _socket(self, number: int, service: socket.socket, holders: list[list[int]], name: str = "") -> SocketEnd:
         def closed() -> None:
             self._ends.pop(number, None)
             self._on_closed(holders)
@@ -131,16 +132,22 @@ class Externals:
             what = f"it has written to {name}, which reads no more"
             self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
-        s, name = procfs.status(self.pid), _name(service)
+        s, name = procfs.status(self.pid), name or _name(service)
         # Only a new connection can be parsed from its start.
         change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
-        return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped)
+        return SocketEnd(
+            service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped,
+            reconnect=(lambda: system_log.reconnect(service, self.pid)) if system_log.is_logger(name, service.type) else None,
+        )  # fmt: skip
 
-    def adopt(self, service: socket.socket) -> tuple[int, SocketEnd]:
-        """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach."""
+    def adopt(self, service: socket.socket, name: str = "") -> tuple[int, SocketEnd]:
+        """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach.
+
+        ``name`` is the service's address, if the socket is not connected yet.
+        """
         number = next(self._made)
-        end = self._ends[number] = self._socket(number, service, [])
+        end = self._ends[number] = self._socket(number, service, [], name)
         return number, end
 
     def set_deputy(self, pid: int) -> None:
@@ -198,13 +205,21 @@ class Externals:
                 return end.fd
         return next((self._files.get(i, -1) for i, f in enumerate(facts.shared_files) if (f.pid, f.fd) == (facts.pid, 2)), -1)
 
-    def peek_stdin(self, facts: ProcessFacts) -> dict[int, bytes]:
-        """Return the start of an unshared standard input by external id, so that a new job's first poll (``read -t 0``) finds it."""
-        ids = [e.id for e in facts.externals if [facts.pid, 0] in e.holders and not e.shared]
-        return {i: data for i in ids if isinstance(end := self._ends.get(i), HomeInput) and (data := end.peek())}
+    def peek_input(self, ids: Collection[int] | None = None) -> dict[int, bytes]:
+        """Return the :mod:`~mig.channels.unread_input` of a stopped guest that has the real pipes ``ids``, by default all."""
+        ends = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and (ids is None or i in ids)}
+        found = {}
+        for i, n in unread_input.shares({i: end.available for i, end in ends.items()}).items():
+            if data := ends[i].peek(n):
+                found[i] = data
+            if ends[i].ends_after(len(data)):
+                found[unread_input.state_key(i)] = unread_input.ENDED
+            elif ends[i].is_withholding:
+                found[unread_input.state_key(i)] = unread_input.WITHHELD
+        return found
 
     def skip(self, prefixes: dict[int, bytes]) -> None:
-        """Note that the first cell gets this result of :meth:`peek_stdin`. It stays in the pipe unless the guest arrives there."""
+        """Note that the next cell gets this result of :meth:`peek_input`. It stays in the pipes unless the guest arrives there."""
         for i, end in self._ends.items():
             if isinstance(end, HomeInput):
                 end.prefix = prefixes.get(i, b"")
