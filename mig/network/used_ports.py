@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import socket
@@ -14,7 +15,7 @@ from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
 Bound = tuple[str, str, int]
 """Protocol, address and port.  ``::`` stands for IPv6 only: a socket for both families is listed with ``0.0.0.0`` too."""
 
-_BY_FAMILY, _DESTROY, _V6ONLY = 20, 21, 11
+_TCPDIAG_GETSOCK, _BY_FAMILY, _DESTROY, _V6ONLY = 18, 20, 21, 11
 _TIME_WAIT, _UNCONNECTED, _LISTEN, _BOUND_INACTIVE = 1 << 6, 1 << 7, 1 << 10, 1 << 13
 _ANY = 0x1FFE
 _IN_USE = re.compile(rb"TCP6?: inuse (-?\d+).*\nUDP6?: inuse (-?\d+)")
@@ -23,6 +24,13 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 def dump_sockets(link: Netlink, protocol: str, states: int) -> Iterator[bytes]:
     """Yield the sock_diag message of each socket of ``protocol`` whose state is in the bit mask ``states``."""
+    if protocol == "tcp":
+        try:  # the older request walks the kernel's large tables once for both families
+            yield from (m for _, m in link.dump(_TCPDIAG_GETSOCK, struct.pack("=52xI4x", states)))
+            return
+        except OSError as e:
+            if e.errno not in (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL):
+                raise
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(FileNotFoundError):  # a kernel without this family, or without sock_diag for the protocol
             yield from (m for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, _PROTOCOLS[protocol], 0, states)))
