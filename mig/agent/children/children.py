@@ -11,6 +11,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 
 from mig import timeouts, wire
 from mig.agent.children import spawn
@@ -24,19 +25,22 @@ from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import Root
+from mig.agent.lifecycle import Life, Root
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.messages import children, home
 from mig.messages.children import AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
-from mig.tasks import POLL_S, next_beat
+from mig.tasks import POLL_S, poll
 
 log = logging.getLogger(__name__)
 
 _RETRY_S = 0.02
-"""Seconds between two passes over the deputies while some do not match the last scan. The usual passes only look for a SIGSTOP."""
+"""Seconds between two passes over the deputies while some do not match the last scan."""
+_SETTLED_S = 1.0 - POLL_S / 2
+"""The same while all match. The polls in between only look for a SIGSTOP."""
+_CHECKED_PER_POLL = 400
 _RETRIES = 10
 _REPORT_POLL_S = 0.002
 _MOST_LISTED = 1024
@@ -84,13 +88,24 @@ class Children:
         """Keep the deputies and reservations up to date, until cancelled."""
         while True:
             self._due.clear()
+            life = self._guest.life
             await self.update()
             self._retries = self._retries - 1 if self._deputies.missing() else 0
-            count = len(self._deputies.processes)
-            pause = next_beat(POLL_S, after_s=POLL_S + count / 2000) if count else None
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_S if self._retries > 0 else pause):
-                    await self._due.wait()
+            if self._retries > 0:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_RETRY_S):
+                        await self._due.wait()
+            elif count := len(self._deputies.processes):
+                is_due = partial(self._needs_pass, life, time.monotonic() + _SETTLED_S)
+                await poll(is_due, POLL_S * (1 + round(count / _CHECKED_PER_POLL)), self._due)
+            else:
+                await self._due.wait()
+
+    def _needs_pass(self, life: Life, deadline: float) -> bool:
+        """Return whether :meth:`update` may have work that no event announces. ``life`` is the guest's state before the last pass."""
+        if self._queued or self._gap is not None or self._deputy.has_originals or life is not self._guest.life:
+            return True
+        return time.monotonic() > deadline or len(self._covered[1]) != len(self._deputies.processes) or not self._deputies.are_settled()
 
     async def update(self) -> None:
         """Give the processes of the latest scan their deputies, as far as that is possible now."""

@@ -206,6 +206,16 @@ class ChildDeputies:
             elif pid not in self._leaving:
                 self._end(self._children.pop(pid).deputy)
 
+    def are_settled(self) -> bool:
+        """Return whether each process of the latest scan has a deputy that shows it, and neither is stopped."""
+        if self._lent or self._monitor.deputy is not None or self._children.keys() != self.processes.keys():
+            return False
+        return all(
+            child.last_report is child.process is self.processes[pid]
+            and not (child.awaits_group or child.is_stopped or child.process.stopped or procfs.state(child.pid) == "T")
+            for pid, child in self._children.items()
+        )
+
     def _lineage(self, pid: int, tried: set[int]) -> list[Process]:
         """Return ``pid`` and those of its ancestors that need a deputy and are not in ``tried``, oldest first."""
         line = []
