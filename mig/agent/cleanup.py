@@ -33,7 +33,7 @@ _ABANDONED_S = 10.0
 def has_leftovers() -> bool:
     """Return whether :func:`sweep` may have work to do. This check is cheaper than starting a thread for it."""
     with contextlib.suppress(FileNotFoundError):
-        if workdir.existing() or os.listdir(paths.JOURNAL):
+        if names_in(paths.WORK) or workdir.existing() or os.listdir(paths.JOURNAL):
             return True
     return bool(_stale_conversions()) or any(n.startswith((held_memory.PREFIX, paths.CELL_GROUP)) for n in os.listdir(_root()))
 
@@ -46,26 +46,29 @@ def _root() -> Path:
 
 def sweep() -> list[str]:
     """Remove all leftovers, and return their names. Blocks, usually for milliseconds."""
-    removed = []
+    removed, owned = [], set()
     for d in workdir.existing():
         if workdir.has_dead_owner(d) or (workdir.is_ownerless(d) and not _has_guest(d)):
             _drop(d)
             removed.append(d.name)
-    for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
+        else:
+            owned.add(paths.CELL_GROUP + d.name)
+    groups, journals = names_in(_root()), names_in(paths.JOURNAL)
+    for group in (_root() / n for n in groups if n.startswith(paths.CELL_GROUP) and f"{n}.destination" not in owned):
         with contextlib.suppress(FileNotFoundError):
             if _is_abandoned(group):
                 CellGroup(group).remove()
                 removed.append(group.name)
-    for group in sorted(_root().glob(f"{held_memory.PREFIX}*")):
+    for group in (_root() / n for n in groups if n.startswith(held_memory.PREFIX)):
         if (owner := held_memory.owner(group.name)) is not None and not pidfd.still(owner):
             log.warning("the frozen descendants of a migrated process outlived their agent %d, and are killed", owner.pid)
             held_memory.end_group(Cgroup(group))
             removed.append(group.name)
-    for f in sorted(paths.JOURNAL.glob("*.destination")):
+    for f in (paths.JOURNAL / n for n in journals if n.endswith(".destination")):
         if _is_obsolete(Journal(f.stem, "destination")):
             f.unlink(missing_ok=True)
             removed.append(f.name)
-    for f in sorted(paths.JOURNAL.glob("*.source")):
+    for f in (paths.JOURNAL / n for n in journals if n.endswith(".source")):
         if _has_dead_keeper(Journal(f.stem, "source")):
             f.unlink(missing_ok=True)
             removed.append(f.name)
@@ -75,9 +78,18 @@ def sweep() -> list[str]:
     return removed
 
 
+def names_in(directory: Path) -> list[str]:
+    """Return the sorted names in a directory that may not exist, at a fraction of the cost of ``Path.glob``."""
+    try:
+        return sorted(os.listdir(directory))
+    except FileNotFoundError:
+        return []
+
+
 def _stale_conversions() -> list[Path]:
     """Return the conversion journals of processes that have exited. One remains if its agent or keeper is killed during the conversion."""
-    return [f for f in paths.CONVERSIONS.glob("*") if f.stem.isdigit() and procfs.state(int(f.stem)) in (None, "Z")]
+    files = (paths.CONVERSIONS / name for name in names_in(paths.CONVERSIONS))
+    return [f for f in files if f.stem.isdigit() and procfs.state(int(f.stem)) in (None, "Z")]
 
 
 def _has_guest(d: Path) -> bool:

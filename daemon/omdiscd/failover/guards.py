@@ -26,7 +26,7 @@ from mig.messages import nodes
 from mig.messages.keeper_orders import End
 from mig.messages.message import Message, read
 from mig.model import NodeInfo
-from mig.tasks import Tasks, lasting, wait_for
+from mig.tasks import Tasks, beat, lasting, wait_for
 from mig.trust.store import Peer
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -255,7 +255,7 @@ class Guards:
                     self._tasks.spawn(self._forget(kept.name))
         retry_at: dict[str, float] = {}
         while True:
-            await asyncio.sleep(_POLL_S)
+            await beat(_POLL_S)
             retry_at = {job: until for job, until in retry_at.items() if until > clock()}
             for kept, about in guard_state.jobs():
                 try:
@@ -273,7 +273,7 @@ class Guards:
                 with contextlib.suppress(*SILENT):
                     await ask(g.node(g.guard), nodes.Over(job=g.job), nodes.Heard)
                     guard_state.clear_over(g)
-            await asyncio.sleep(_REPORT_S)
+            await beat(_REPORT_S)
 
     async def _check_failover(self, kept: CheckpointDir, about: About) -> None:
         g = guard_state.of(about)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import paths
+from mig.agent import cleanup
 from mig.agent.move import held_memory
 from mig.kernel import cgroup, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
@@ -38,8 +39,8 @@ class Recovery:
         alive.
         """
         # list first: a move that begins between these two lines must not look finished
-        moves = [f.stem for f in paths.JOURNAL.glob("*.source")]
-        unfinished = journal.unfinished()
+        moves = [name.removesuffix(".source") for name in cleanup.names_in(paths.JOURNAL) if name.endswith(".source")]
+        unfinished = journal.unfinished() if moves else []
         for mid in moves:
             home, pid, *_ = *mid.split("-"), ""
             if home != str(self.node) or not pid.isdigit():

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import os
 import socket
 import time
 from collections.abc import Callable
@@ -84,9 +85,9 @@ class Link:
 
 
 @functools.lru_cache(maxsize=4096)
-def _socket_path(directory: Path, pid: int) -> Path:
+def _socket_path(directory: Path, stem: int | str) -> Path:
     """Cached, because the balancer asks for each process of each job ten times a second."""
-    return directory / f"{pid}.sock"
+    return directory / f"{stem}.sock"
 
 
 def _inode(path: Path) -> int:
@@ -114,6 +115,10 @@ def _is_alive(pid: int) -> bool:
         return not procfs.stat(pid).is_exiting
     except ProcessLookupError:
         return False
+
+
+def _placement(s: GuestState) -> tuple[object, ...]:
+    return s.pid, s.host_pid, s.helper, s.home, s.where, s.state
 
 
 class Guests:
@@ -151,8 +156,8 @@ class Guests:
     def look(self) -> None:
         """Connect to every socket that is not connected yet."""
         for directory, role in ((paths.AGENTS, "agent"), (paths.KEEPERS, "keeper")):
-            for f in directory.iterdir():
-                if f.suffix == ".sock" and f not in self._tasks and not self._follow_rename(f):
+            for name in os.listdir(directory):
+                if name.endswith(".sock") and (f := _socket_path(directory, name[:-5])) not in self._tasks and not self._follow_rename(f):
                     self._connect(f, role)
 
     async def refresh(self) -> None:
@@ -229,7 +234,8 @@ class Guests:
                     if link.role == "agent":
                         self.on_renamed(old, state)
                 link.known.set()
-                self._changed()
+                if old is None or _placement(old) != _placement(state):  # most reports bring only new statistics
+                    self._changed()
                 self.on_state(link, state)
             case Event(event=event):
                 self._event(event)

@@ -140,8 +140,9 @@ class Evictor:
         try:
             while True:
                 self._poll()
+                has_work = any(self.wanted or (k.state and k.state.state != "running") for k in self.here())
                 with contextlib.suppress(TimeoutError):  # an arrival or an eviction request sets the event
-                    await wait_for(self._wake.wait(), POLL_S if self.here() else None)
+                    await wait_for(self._wake.wait(), POLL_S if has_work else None)
                 self._wake.clear()
         finally:
             self._tasks.cancel()

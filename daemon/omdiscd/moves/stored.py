@@ -52,7 +52,7 @@ class StoredGuests:
         """Resume stored guests as memory becomes available, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._new.wait(), POLL_S)
+                await wait_for(self._new.wait(), POLL_S if self._seen or self._stored() else None)
             self._new.clear()
             await self.look()
 

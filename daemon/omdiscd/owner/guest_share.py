@@ -27,6 +27,7 @@ _MOVING_NICE = -5
 loops was rolled back after 7 s on every attempt.
 """
 _V1_LEAST = 2  # cpu.shares
+_SWEEPS = 3
 AGAIN = 60.0
 """Seconds before enabling the cpu controller is retried after it was refused or revoked. Enabling it affects every cgroup on the
 machine.
@@ -66,7 +67,7 @@ class GuestShare:
         if leave_alone or not here:
             self.how = "as everybody (guest_nice = -1)" if here else ""
         for pid, moving in here.items():
-            wanted = (moving, self.idle, self.nice, len(here), self._weights(pid))
+            wanted = (moving, self.idle, self.nice, len(here) if self._v1 is None else 0, self._weights(pid))
             if self._done.get(pid) != wanted and not (leave_alone and pid not in self._done):
                 try:
                     if self._set(pid, len(here), moving):
@@ -121,10 +122,7 @@ class GuestShare:
                 _put(group / "cpu.idle", "1" if idle else "0")
             if not idle or not (group / "cpu.idle").exists():
                 _put(group / "cpu.shares", str(_V1_LEAST if idle else round(weight(nice, 1024))))
-            for p in Cgroup(guest).procs():  # their future children inherit the group
-                with contextlib.suppress(ProcessLookupError):
-                    if not _is_inside(p, group.name):
-                        _put(group / "cgroup.procs", str(p))
+            _gather(Cgroup(guest), group)
         elif self._give_weights(cell):
             _put(cell / "cpu.idle", "1" if idle else "0")
             if not idle:
@@ -135,6 +133,19 @@ class GuestShare:
         if not moving:
             self.how = "idle priority" if idle else f"nice {nice} together"
         return True
+
+
+def _gather(guest: Cgroup, group: Path) -> None:
+    """Move a guest's processes into a v1 group, including those that are forked meanwhile. Later ones inherit it."""
+    for _ in range(_SWEEPS):
+        has_moved = False
+        for p in guest.procs():
+            with contextlib.suppress(ProcessLookupError):
+                if not _is_inside(p, group.name):
+                    has_moved = True
+                    _put(group / "cgroup.procs", str(p))
+        if not has_moved:
+            return
 
 
 def _put(path: Path, text: str) -> None:
