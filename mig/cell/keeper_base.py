@@ -28,7 +28,7 @@ from mig.messages.migration import Abort, Aborted, Failed, Go, KeepersRequest, K
 from mig.migration.journal import ABORTED, PREPARED, Journal
 from mig.model import GuestState, NodeInfo
 from mig.os_errors import explain_exception, failure, shortage
-from mig.tasks import Tasks, lasting
+from mig.tasks import Tasks, beat, lasting
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -173,7 +173,7 @@ class KeeperBase:
     async def _follow_addresses(self) -> None:
         """Periodically pick up address changes of home and of this node, so that connections to the agent are re-established."""
         while True:
-            await asyncio.sleep(_FOLLOW_S)
+            await beat(_FOLLOW_S)
             links.follow()
             self.node.addr = links.addresses().of(self.node.id) or self.node.addr
 

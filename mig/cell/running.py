@@ -37,7 +37,7 @@ from mig.migration.machine import Source, State
 from mig.migration.runner import Runner
 from mig.model import NodeInfo
 from mig.os_errors import failure
-from mig.tasks import beat, lasting, wait_for
+from mig.tasks import POLL_S, beat, lasting, wait_for
 
 log = logging.getLogger(__name__)
 
@@ -147,7 +147,8 @@ class RunningKeeper(DestinationKeeper):
         self._tasks.spawn(self._lower_priority())
         self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.spawn(self._home_cgroups.sentinel.watch())
-        self._tasks.spawn(lasting(self._enforce_limits, 1.0))
+        if self.host_cgroups is not None:
+            self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
         self._tasks.spawn(self.tracers.restored_mappings.run(self.guest.pids, self.guest.warnings.append))
         self._tasks.spawn(lasting(self.buffers.run, 1.0))
@@ -352,7 +353,7 @@ class RunningKeeper(DestinationKeeper):
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()
-            if self.tracers.offset_queries is not None:
+            if self.tracers.offset_queries is not None and self.tracers.offset_queries.needs_poll():
                 await asyncio.to_thread(self.tracers.offset_queries.poll)
             if not self.holding:  # else the next keeper reports
                 await self._send_stats()
@@ -400,7 +401,7 @@ class RunningKeeper(DestinationKeeper):
     async def _report_ipc(self) -> None:
         reported: list[str] = []
         while True:
-            await beat(0.5)
+            await beat(2 * POLL_S)
             if (objects := self.ipc.created()) != reported:
                 await self.tell_agent(home.IpcObjects(objects=objects))
                 reported = objects

@@ -26,7 +26,7 @@ from mig.messages.message import Message
 from mig.model import ProcessFacts
 from mig.pids import registry
 from mig.pids.ranges import PidRange
-from mig.tasks import Tasks
+from mig.tasks import POLL_S, Tasks, next_beat
 
 log = logging.getLogger(__name__)
 
@@ -116,12 +116,24 @@ class ProcessReporter:
             self._renew()
             before = time.process_time()
             is_active = await self._scan(everything=self._sent_cursor is None)
-            await asyncio.sleep(max(MIN_AGE_S, min(1.0, (time.process_time() - before) / _SCAN_SHARE)))
+            rest = max(MIN_AGE_S, min(1.0, (time.process_time() - before) / _SCAN_SHARE))
             pause = 0.0 if is_active else min(SLOWEST_S if len(self._sent) > 1 else _SLOWEST_ALONE_S, 2 * pause + MIN_AGE_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._due.wait()
+            await self._wait(rest, rest + pause)
         await asyncio.Future()
+
+    async def _wait(self, least_s: float, most_s: float) -> None:
+        """Wait until a scan is due, within these bounds. A long wait ends at a beat, when the keeper wakes anyway."""
+        loop = asyncio.get_running_loop()
+        earliest = loop.time() + least_s
+        if most_s - least_s > POLL_S:
+            most_s -= (most_s - next_beat(POLL_S)) % POLL_S
+        timer = loop.call_later(most_s, self._due.set)
+        try:
+            await self._due.wait()
+        finally:
+            timer.cancel()
+        if (rest := earliest - loop.time()) > 0:
+            await asyncio.sleep(rest)
 
     async def flush(self) -> None:
         """Report all processes now, however young."""

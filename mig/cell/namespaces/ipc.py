@@ -25,6 +25,7 @@ class IpcPlaceholders:
         self._pid, self._work = pid, work
         self._settings = self._queue_dir = -1
         self._objects: dict[tuple[str, int, int], int] = {}  # the number that each has here
+        self._tables: dict[str, int] = {}  # a descriptor of each file in /proc/sysvipc
         self._queues: set[str] = set()
         self._reported: set[str] = set()
 
@@ -65,15 +66,27 @@ class IpcPlaceholders:
         """Describe the objects with a key or name that the guest has created in this cell."""
         if not self._pid:
             return []
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError), ipc.namespace_of(self._pid):  # the cell may have ended
-            ours = {(kind, number) for (kind, _, _), number in self._objects.items()}
-            found = [_describe(kind, key) for kind, key, number in ipc.objects() if key and (kind, number) not in ours]
+        try:
+            self._open_tables()
+        except (FileNotFoundError, ProcessLookupError):  # the cell has ended
+            return []
+        ours = {(kind, number) for (kind, _, _), number in self._objects.items()}
+        found = [_describe(kind, key) for kind, fd in self._tables.items() for key, n in _rows(fd) if key and (kind, n) not in ours]
+        if self._queue_dir >= 0:
+            found += map(_describe_queue, set(os.listdir(self._queue_dir)) - self._queues)
+        return sorted(found) if found and os.path.exists(f"/proc/{self._pid}/ns/ipc") else []  # our descriptors outlast the cell
+
+    def _open_tables(self) -> None:
+        """Open the lists of objects and queues, once. They keep showing the namespace in which they were opened."""
+        if len(self._tables) == len(ipc.KINDS) and self._queue_dir >= 0:
+            return
+        with ipc.namespace_of(self._pid):
+            for kind in ipc.KINDS.keys() - self._tables.keys():
+                with contextlib.suppress(FileNotFoundError):  # a kernel without System V IPC
+                    self._tables[kind] = os.open(f"/proc/sysvipc/{kind}", os.O_RDONLY | os.O_CLOEXEC)
             if self._queue_dir < 0:
                 with contextlib.suppress(OSError):  # a kernel without POSIX message queues
                     self._queue_dir = ipc.open_queues()
-            queues = set(os.listdir(self._queue_dir)) if self._queue_dir >= 0 else set()
-            return sorted([*found, *map(_describe_queue, queues - self._queues)])
-        return []
 
     def _open_settings(self) -> int:
         """Return a descriptor for the namespace's IPC sysctls. It is opened on first use and stays open until :meth:`close`."""
@@ -84,9 +97,17 @@ class IpcPlaceholders:
 
     def close(self) -> None:
         """Close the descriptors that keep the namespace alive. Idempotent."""
-        for fd in {self._settings, self._queue_dir} - {-1}:
+        for fd in {self._settings, self._queue_dir, *self._tables.values()} - {-1}:
             os.close(fd)
-        self._pid, self._settings, self._queue_dir = 0, -1, -1
+        self._pid, self._settings, self._queue_dir, self._tables = 0, -1, -1, {}
+
+
+def _rows(table: int) -> list[tuple[int, int]]:
+    """Return the key and number of each object in an open file of /proc/sysvipc."""
+    text = bytearray()
+    while part := os.pread(table, 4096, len(text)):
+        text += part
+    return [(int(key), int(number)) for key, number, _ in (line.split(None, 2) for line in text.splitlines()[1 : ipc.MOST + 1])]
 
 
 def _describe(kind: str, key: int) -> str:

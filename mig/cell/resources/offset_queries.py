@@ -73,6 +73,15 @@ class OffsetQueries:
             if len(self._users) > _MAX_USERS:
                 del self._users[next(iter(self._users))]
 
+    def needs_poll(self) -> bool:
+        """Return whether :meth:`poll` may have work. Unlike the other methods, this does not block."""
+        if not self._lock.acquire(blocking=False):
+            return True
+        try:
+            return bool(self._pending) or any(recorder.has_news for recorder in self._recorders())
+        finally:
+            self._lock.release()
+
     def poll(self, *, is_last: bool = False) -> None:
         """Attribute the new calls to files, before the kernel overwrites their records. ``is_last``: the guest makes no more for now."""
         with self._polling:

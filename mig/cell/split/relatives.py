@@ -85,7 +85,7 @@ class CellRelatives:
     async def run(self) -> None:
         """Keep the placeholders up to date and report their signals, until cancelled."""
         if self._link is None:
-            return
+            return await asyncio.Future[None]()
         asyncio.get_running_loop().add_reader(self._link, self._due.set)
         while True:
             self._due.clear()
