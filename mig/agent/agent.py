@@ -49,7 +49,6 @@ from mig.kernel import pidfd, reserve
 from mig.messages import cell_network, departure, home, orders, split, watch
 from mig.messages.message import read
 from mig.model import NodeInfo
-from mig.network import home_names
 from mig.network.ports import Question
 from mig.tasks import lasting
 
@@ -376,7 +375,7 @@ class Agent:
         if why := m.no_network and (self.resources.network.why_not or m.no_network):
             self.network.network_failed(f"on {g.row.where} it has the host's network and localhost, not home's: {why}")
         if m.offers:
-            g.tasks.spawn(home_names.follow(self.resources.in_use, self.keepers.send, lambda: self.keepers.current is k))
+            g.tasks.spawn(self.resources.network.others.follow(self.resources.in_use, self.keepers.send, lambda: self.keepers.current is k))
         await self.supervisor.on_arrival(bool(m.saves))
 
     async def _on_memory_arrived(self, m: home.Memory) -> None:

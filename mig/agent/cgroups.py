@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import zlib
 from collections.abc import Callable
 from dataclasses import field
 from pathlib import Path
@@ -11,14 +13,17 @@ from mig.errors import CannotMove
 from mig.kernel import cgroup_limits, hierarchies, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.cgroup_limits import Limits
+from mig.kernel.hierarchies import Membership
 from mig.messages.message import Message
 from mig.messages.units import Cgroups, Unit
+from mig.network.shared_scan import SharedScan, last_beat
 from mig.paths import AGE_GROUP
 from mig.records import record
 from mig.tasks import beat
 
 FROZEN = "its cgroup at home is frozen (systemctl thaw)"
 """The reason shown for a guest that is stalled because its unit is frozen."""
+_SCAN_FILES = 8
 
 
 @record(frozen=True, kw_only=True)
@@ -57,19 +62,47 @@ def cgroups(pid: int) -> Cgroups:
 
 def state(pid: int) -> Unit:
     """Return the limits of the process's unit and whether it is frozen; no limits once the process or its cgroup is gone."""
-    with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-        groups = hierarchies.of(pid)
+    return _state_of(_groups(pid))
+
+
+def _groups(pid: int) -> list[Membership]:
+    try:
+        return hierarchies.of(pid)
+    except ProcessLookupError:
+        return []
+
+
+def _state_of(groups: list[Membership]) -> Unit:
+    with contextlib.suppress(FileNotFoundError):
         return Unit(limits=cgroup_limits.read(groups), frozen=hierarchies.frozen(groups))
     return Unit(limits=Limits())
 
 
+class _UnitReader:
+    """Reads the state of the unit with these ``groups``, in turns with the agents of its other guests."""
+
+    def __init__(self, groups: list[Membership]) -> None:
+        self.groups, self._state = groups, Unit(limits=Limits())
+        self._name = os.fsencode("\0".join(str(g.path) for g in groups))
+        self._scan = SharedScan(f"unit-{zlib.crc32(self._name) % _SCAN_FILES}")
+
+    def read(self) -> Unit:
+        if not self._scan.is_confirmed(last_beat(1)):
+            _, self._state = self._scan.run(lambda: (self._name, _state_of(self.groups)))
+        return self._state
+
+
 async def follow(pid: Callable[[], int], epoch: Callable[[], int], tell: Callable[[Unit], None]) -> None:
     """Send the unit's state to each new keeper, and again whenever it changes. Runs until cancelled."""
-    told = None
+    told, reader = None, None
     while True:
-        if epoch() and (now := (epoch(), state(pid()))) != told:
-            told = now
-            tell(now[1])
+        if epoch():
+            groups = _groups(pid())
+            if reader is None or reader.groups != groups:
+                reader = _UnitReader(groups)
+            if (now := (epoch(), reader.read())) != told:
+                told = now
+                tell(now[1])
         await beat(1)
 
 

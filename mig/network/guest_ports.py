@@ -140,6 +140,10 @@ class GuestPorts:
         self._report_shared(self._bound)
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
+    def is_settled(self) -> bool:
+        """Return whether :meth:`review` has nothing to do."""
+        return self._unread is None and not (self._locks or self._missing) and self._lease is not None and self._lease.fits(self._wanted)
+
     def review(self, *, release: bool, keep: bool) -> None:
         """Act on the keeper's last report: release closed ports, adjust the lease, and reserve newly bound ports.
 

@@ -22,7 +22,7 @@ from mig.kernel.netlink import Message
 from mig.messages.cell_network import PortsUsed
 from mig.messages.departure import Packets
 from mig.messages.home import Stored
-from mig.messages.migration import HomesNetwork, Taken
+from mig.messages.migration import HomesNetwork
 from mig.model import ProcessFacts
 from mig.network import addresses, drops, external_contact, home_names, lost_datagrams, policy, portset, reuseport, rules, sender, sockets
 from mig.network.first_packets import FirstPackets
@@ -81,7 +81,7 @@ class HomeNetwork:
         self._changes: addresses.Changes | None = None
         self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed, owner.result_in_doubt)
         self._kept = self._ports.kept
-        self._others = home_names.Poller(self._kept.own)
+        self.others = home_names.Poller(self._kept.own)
         self._connections = GuestConnections(self._ports)
         self._first = FirstPackets(self._ports, self._connections, owner.ask_bound, owner.deliver, self._sync)
         self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
@@ -156,10 +156,6 @@ class HomeNetwork:
             self._sender = self._sender._replace(cgroup=sender.of(self._pid).cgroup)
         return self._sender
 
-    def in_use(self) -> Taken:
-        """Return the abstract socket names and the ports that other programs use at home."""
-        return self._others.now()
-
     def _as_it_is(self) -> HomesNetwork:
         assert self._routes is not None
         return self._ports.added_to(self._routes)
@@ -194,6 +190,8 @@ class HomeNetwork:
             return
         began = time.thread_time()
         try:
+            if self._wires is None and self._ports.is_settled():  # as for most guests, which never use the network
+                return
             self._check_policy()
             self._drops.check_sends()
             if not self._gated:
@@ -404,7 +402,7 @@ class HomeNetwork:
                 self._wires.pause(self._tunnels[epoch], False)
         self._sync()
         if self._reviewing is None:
-            self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
+            self._reviewing = asyncio.get_running_loop().call_later(next_beat(_REVIEW_S), self._review)
 
     def last_contact(self) -> float:
         """Return the wall time of the guest's last external packet: 0 for never, or now if it cannot be read."""

@@ -1,4 +1,4 @@
-"""Poll for the abstract unix socket names and the ports that programs at home use, so that a cell can mirror them.
+"""Poll for the abstract unix socket names, the ports and the IPC objects that programs at home use, so that a cell can mirror them.
 
 The cell's side is :mod:`mig.cell.resources.placeholders`. Polling is needed because the kernel does not report a new binding at home.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import errno
 import functools
 import re
@@ -15,17 +16,22 @@ import struct
 import time
 from collections.abc import Callable, Container, Iterator
 
+from mig.kernel import ipc
 from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
 from mig.messages.cell_network import InUse
 from mig.messages.migration import Taken
+from mig.network.shared_scan import SharedScan, last_beat
 from mig.network.used_ports import PortUsage, bind_tcp
-from mig.tasks import POLL_S, next_beat
+from mig.tasks import POLL_S, beat, poll
 
 MOST, MOST_PORTS = 256, 1024
 """The maximum number of names, and of ports for each protocol. Each costs the keeper a descriptor."""
 _SHARE = 0.005
 """The share of a CPU that the polls may take."""
-_BOUND_POLL_S = 1.0
+_BOUND_AGE_S = 1.0 - POLL_S / 2
+"""The age at which a search for ports that are only bound is repeated: at the beat one second after it."""
+_TURN_S = 0.01
+"""Seconds for which an agent waits for another's scan."""
 _BY_FAMILY = 20
 _ESTABLISHED, _LISTEN = 1, 10
 _SHOW_NAME, _NAME, _SHUTDOWN, _RCV_SHUTDOWN = 1, 0, 6, 1
@@ -36,21 +42,60 @@ _KERNELS = re.compile(rb"\0[0-9a-f]{5}")
 
 
 class Poller:
-    """Finds the names and ports in use at home, except the guest's ``own`` ports of each protocol."""
+    """Finds the names, ports and IPC objects in use at home, except the guest's ``own`` ports of each protocol."""
 
-    def __init__(self, own: Callable[[str], Container[int]]) -> None:
-        self._own, self._bound_due = own, 0.0
+    def __init__(self, own: Callable[[str], set[int]]) -> None:
+        self._own = own
+        self._scan, self._bound_scan = SharedScan("names"), SharedScan("bound")
+        self._ours = set[int](), set[int]()
+        """The guest's TCP and UDP ports at the last scan."""
+        self._locks: list[tuple[str, int]] = []
+        self._scans = 0
 
     def now(self) -> Taken:
         """Return them. While no port is only bound, such ports are looked for once a second, because that costs more than all the rest."""
+        self._scans += 1
+        found, (tcp, udp) = self._scan.run(self._everything), self._ours
+        return dataclasses.replace(found, ports=_others(found.ports + self._locks, tcp), datagrams=_others(found.datagrams, udp))
+
+    def _everything(self) -> Taken:
+        """Return what is the same for all guests, and update the rest."""
+        before, self._ours = self._ours, (self._own("tcp"), self._own("udp"))
         with contextlib.closing(PortUsage()) as census:
-            ours, udp = self._own("tcp"), _others(census, "udp", self._own("udp"))
-            tcp = _others(census, "tcp", ours)
-            if time.monotonic() >= self._bound_due:
-                bound = sorted((port, a, inode) for (_, a, port), inode in census.only_bound().items() if port not in ours)
-                locks = [(a, port) for port, a, inode in bound[:MOST_PORTS] if _is_exclusive(a, port, inode)]
-                tcp, self._bound_due = tcp + locks, 0.0 if locks else time.monotonic() + _BOUND_POLL_S
-        return Taken(names=abstract()[0][:MOST], ports=tcp[:MOST_PORTS], datagrams=udp)
+            udp, tcp = _listening(census, "udp"), _listening(census, "tcp")
+            if self._locks or before[0] - self._ours[0] or not self._bound_scan.is_confirmed(time.monotonic() - _BOUND_AGE_S):
+                bound = self._bound_scan.run(lambda: sorted((port, a, inode) for (_, a, port), inode in census.only_bound().items()))
+                others = [place for place in bound if place[0] not in self._ours[0]]
+                self._locks = [(a, port) for port, a, inode in others[:MOST_PORTS] if _is_exclusive(a, port, inode)]
+        return Taken(names=abstract()[0][:MOST], ports=tcp, datagrams=udp, objects=ipc.objects(), queues=ipc.queues())
+
+    def is_confirmed(self, since: float) -> bool:
+        """Return whether some agent's scan after the monotonic time ``since`` shows that the last result of :meth:`now` still holds."""
+        return (
+            self._scan.is_confirmed(since)
+            and self._bound_scan.is_confirmed(since if self._locks else time.monotonic() - _BOUND_AGE_S)
+            and self._ours == (self._own("tcp"), self._own("udp"))
+        )
+
+    async def follow(self, look: Callable[[], Taken], tell: Callable[[InUse], None], wanted: Callable[[], bool]) -> None:
+        """Poll with ``look``, which calls :meth:`now`, and pass the first result and each change to ``tell``, as long as ``wanted()``."""
+        last, scans = None, -1
+
+        def is_due() -> bool:
+            return scans != self._scans or not self.is_confirmed(last_beat(POLL_S))  # a move's scan may have seen a change first
+
+        while wanted():
+            if is_due():
+                began = time.thread_time()
+                found, scans = look(), self._scans
+                if found != last:
+                    tell(InUse(taken=found))
+                    last = found
+                for _ in range(1, round((time.thread_time() - began) / _SHARE / POLL_S)):
+                    await beat(POLL_S)
+            await poll(lambda: is_due() or not wanted(), POLL_S)
+            if self._scan.is_under_way(last_beat(POLL_S)):
+                await asyncio.sleep(_TURN_S)
 
 
 @functools.lru_cache(maxsize=2 * MOST_PORTS)
@@ -74,19 +119,12 @@ def abstract(pid: int = 0) -> tuple[list[tuple[bytes, int, bool, int]], dict[int
     return [], {}
 
 
-def _others(census: PortUsage, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
-    return sorted(((a, port) for _, a, port in census.bound(protocol) if port not in own), key=lambda p: (p[1], p))[:MOST_PORTS]
+def _listening(census: PortUsage, protocol: str) -> list[tuple[str, int]]:
+    return sorted(((a, port) for _, a, port in census.bound(protocol)), key=lambda p: (p[1], p))
 
 
-async def follow(look: Callable[[], Taken], tell: Callable[[InUse], None], wanted: Callable[[], bool]) -> None:
-    """Poll with ``look``, and pass the first result and each change to ``tell``, as long as ``wanted()`` is true."""
-    last = None
-    while wanted():
-        began = time.thread_time()
-        if (found := look()) != last:
-            tell(InUse(taken=found))
-            last = found
-        await asyncio.sleep(next_beat(POLL_S, after_s=(time.thread_time() - began) / _SHARE))
+def _others(places: list[tuple[str, int]], own: Container[int]) -> list[tuple[str, int]]:
+    return [place for place in places if place[1] not in own][:MOST_PORTS]
 
 
 def _names(link: Netlink, *, connections: bool) -> Iterator[tuple[tuple[bytes, int, bool, int], bool]]:

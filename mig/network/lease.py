@@ -52,6 +52,7 @@ class Lease:
         self._directory, self._file = directory, directory / f"lease-{os.getpid()}-{os.urandom(4).hex()}"
         self.lent = self.held = 0
         """``lent`` has the ports that the guest may pick; ``held`` adds the recalled ones that it may still be using."""
+        self._fitting: tuple[int, int, int] | None = None
         self._fd = os.open(directory, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX)
@@ -79,11 +80,18 @@ class Lease:
 
     def adjust(self, wanted: int) -> None:
         """Lend the guest's share, or ``wanted`` ports if that is more, as far as they are free.  A small difference changes nothing."""
-        target, have = max(wanted, share(self._guests())), self.lent.bit_count()
+        guests = self._guests()
+        target, have = max(wanted, share(guests)), self.lent.bit_count()
         if have < max(wanted, target * 3 // 5):
             self._grow(target, 0)
         elif have > target * 9 // 8:
             self.recall(target)
+        else:
+            self._fitting = wanted, guests, self.lent
+
+    def fits(self, wanted: int) -> bool:
+        """Return whether :meth:`adjust` is known to change nothing."""
+        return self._fitting == (wanted, self._guests(), self.lent)
 
     def recall(self, keep: int) -> None:
         """Lend only ``keep`` ports, or the base if that is more."""

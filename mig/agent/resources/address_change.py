@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from mig.agent.listener import KeeperListener
 from mig.agent.resources.resources import Resources
 from mig.errors import MigError
 from mig.model import NodeInfo
+from mig.tasks import beat
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ async def follow(node: NodeInfo, listener: KeeperListener, resources: Resources)
     """Keep ``node.addr``, the ``listener`` and the file server on this node's present address. Runs until cancelled."""
     reported = ""
     while True:
-        await asyncio.sleep(EVERY)
+        await beat(EVERY)
         addr = links.addresses().of(node.id)
         if addr in ("", node.addr):
             continue

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
 import os
 import time
@@ -26,7 +25,7 @@ from mig.agent.resources.name_claims import NameClaims
 from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
-from mig.kernel import as_owner, clocks, ipc, mount_api, procfs
+from mig.kernel import as_owner, clocks, mount_api, procfs
 from mig.messages import cell_network, cell_setup, departure, home, semaphores
 from mig.messages import file_server as f
 from mig.messages.message import read
@@ -236,7 +235,7 @@ class Resources:
 
     def in_use(self) -> Taken:
         """Return the abstract socket names, ports and IPC objects that programs at home use."""
-        return dataclasses.replace(self.names.others(self.network.in_use()), objects=ipc.objects(), queues=ipc.queues())
+        return self.names.others(self.network.others.now())
 
     async def locks(self) -> list[HeldLock]:
         """Return the locks that the guest holds on home's files."""
