@@ -3,6 +3,7 @@
 On a local file system the node's descriptor guarantees that.  On a network or FUSE file system the number can pass to a new file in spite
 of it, and two files can have it at once, as in an export of btrfs subvolumes.  A FUSE daemon that works by paths also gives each hard link
 an inode of its own, which ends with that name.  File handles tell all of these apart, and each gets a node.
+CIFS and 9P have no handles, so there the attributes must do.
 """
 
 from __future__ import annotations
@@ -12,8 +13,11 @@ import errno
 import os
 import stat
 
-from mig.homefs.node import Node
+from mig.homefs.node import Node, is_unchanged
 from mig.kernel import handles, libc, openers
+
+_COMPARISONS = 3
+"""How often the attributes of two files are compared while both keep changing."""
 
 
 def handle(fd: int, *, is_on_nfs: bool = False) -> bytes:
@@ -43,7 +47,24 @@ def is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
     try:
         return handles.of(fd) == handles.of(node.fd)
     except OSError:
-        return _has_same_path(fd, node.fd) or not is_deleted(node.fd)
+        return _has_same_path(fd, node.fd) or not (is_deleted(node.fd) or _differ(node.fd, fd))
+
+
+def _differ(one: int, other: int) -> bool:
+    """Return whether their server has different attributes for two descriptors at one moment, which two links of a file never have."""
+    with contextlib.suppress(OSError):  # one has just been deleted, which the guest's next request finds
+        for _ in range(_COMPARISONS):
+            first, second = _fresh_stat(one), _fresh_stat(other)
+            if is_unchanged(first, second) or is_unchanged(second, again := _fresh_stat(one)):
+                return False
+            if is_unchanged(first, again) or is_unchanged(second, _fresh_stat(other)):
+                return True
+    return False
+
+
+def _fresh_stat(fd: int) -> os.stat_result:
+    libc.size(f"/proc/self/fd/{fd}", cached=False)
+    return os.stat(fd)
 
 
 def is_renumbered(node: Node) -> bool:

@@ -16,11 +16,21 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 
+WITHOUT_HANDLES = """
+import errno
+from mig.kernel import handles, openers
+def of(fd, real=handles.of, **kw):
+    if openers.filesystem(fd) == openers.FUSE:
+        raise OSError(errno.EOPNOTSUPP, "as on CIFS and 9P")
+    return real(fd, **kw)
+handles.of = of
+"""
+
 
 @pytest.fixture
-def places() -> Iterator[tuple[Home, Host]]:
+def places(request: pytest.FixtureRequest) -> Iterator[tuple[Home, Host]]:
     """A home that shows ``real`` as ``net``, and its host. ``real/a`` and ``real/b`` are file systems with the same inode numbers."""
-    with served(LOGS_WARNINGS) as home:
+    with served(LOGS_WARNINGS + getattr(request, "param", "")) as home:
         home.run("""
             os.mkdir("net")
             for d in ("real/a", "real/b"): os.makedirs(d); libc.mount("tmpfs", d, "tmpfs")
@@ -55,9 +65,21 @@ def test_a_hard_link_outlives_the_other_name(places: tuple[Home, Host], removed:
     assert "same inode number" not in home.log.read_text()
 
 
+@pytest.mark.parametrize("places", [WITHOUT_HANDLES], ids=["no handles"], indirect=True)
+def test_links_of_a_changing_file_are_no_collision(places: tuple[Home, Host]) -> None:
+    home, host = places
+    home.run("open('real/first', 'w').close(); os.link('real/first', 'real/second'); os.stat('net/first'); os.stat('net/second')")
+    host.run("""
+        first = open("net/first", "wb", 0); first.write(b"data")
+        assert open("net/second").read() == "data"
+    """)
+    assert "same inode number" not in home.log.read_text()
+
+
+@pytest.mark.parametrize("places", ["", WITHOUT_HANDLES], ids=["handles", "no handles"], indirect=True)
 def test_two_files_with_one_number_stay_apart(places: tuple[Home, Host]) -> None:
     home, host = places
-    home.run("for d in 'ab': open(f'real/{d}/file', 'w').write(d)")
+    home.run("for d in 'ab': open(f'real/{d}/file', 'w').write(d); os.utime(f'real/{d}/file', (0, ord(d)))")
     host.run("""
         a, b = open("net/a/file", "r+"), open("net/b/file", "r+")
         assert (a.read(), b.read()) == ("a", "b")
