@@ -315,6 +315,8 @@ def _mode(link: str, bits: int, directory: int) -> int:
 _READS = {"x86_64": {2: 1, 257: 2, 304: 2, 59: -1, 322: -1}, "aarch64": {56: 2, 265: 2, 221: -1, 281: -1}}
 """The system calls that open a file, each with the index of its flags argument (-1 for exec), by architecture."""
 _TRIES = 50
+WRITING = os.O_ACCMODE | os.O_TRUNC
+"""The flags that make an open one for writing."""
 
 
 def opens_to_write(pid: int) -> bool:
@@ -324,6 +326,11 @@ def opens_to_write(pid: int) -> bool:
 
 def open_modes(pid: int) -> set[bool]:
     """Return, for each thread of such a process that is opening a file, whether it does so for writing. Empty if that is unknown."""
+    return {bool(flags & WRITING) for flags in open_flags(pid)}
+
+
+def open_flags(pid: int) -> set[int]:
+    """Return the flags of open(2) for each such thread, and 0 for an exec. Empty if they are unknown."""
     known = _READS.get(os.uname().machine, {})
     for _ in range(_TRIES):
         try:
@@ -332,6 +339,6 @@ def open_modes(pid: int) -> set[bool]:
             break
         opens = [(call, at) for call in calls if call is not None and (at := known.get(call.nr)) is not None]
         if opens or None not in calls:  # a running thread may be on its way into the wait
-            return {at >= 0 and bool(call.args[at] & (os.O_ACCMODE | os.O_TRUNC)) for call, at in opens}
+            return {call.args[at] & 0xFFFFFFFF if at >= 0 else 0 for call, at in opens}
         time.sleep(0.0002)
     return set()

@@ -105,6 +105,8 @@ class History:
         """Files whose attributes others had changed before the guest's last change."""
         self.unproven: set[Key] = set()
         """Files with a new ctime, for which :meth:`is_changed` had to rely on the mtime and the watch for other writers."""
+        self.unshared: set[Key] = set()
+        """Files that only the guest has written, whatever their timestamps say (:mod:`mig.homefs.undo.writer.sole_writer`)."""
         self.settled: r.Record | None = None
         """A record to append to the newest generation, stating whether its last change took place."""
         self._new = set[Key]()
@@ -306,7 +308,7 @@ class History:
             return True
         if not contents.state or not all(v.left.state for v in versions):  # nothing would show a write that restores the mtime
             return bool(left.others & r.TOUCHED) or self._is_later(left._replace(others=0), ctime, mtime, links)
-        if contents.state == r.REMOTE or is_decisive(versions):
+        if contents.state == r.REMOTE or key in self.unshared or is_decisive(versions):
             return False
         self.unproven |= {key} if size and versions else set()
         keeps_mtime = bool(size and versions) and all(v.is_unwritten for v in versions)

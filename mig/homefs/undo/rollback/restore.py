@@ -13,7 +13,7 @@ import functools
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -49,13 +49,14 @@ class Result:
 
 def undo(
     directory: str, to: int, *, user: User = ROOT, root: str = "/", lasting: bool = False, trust: bool = False, booted: bool = False,
-    watched: bool = False,
+    watched: bool = False, unshared: Collection[Key] = (),
 ) -> Result:  # fmt: skip
     """Undo all changes since the mark ``to``, leaving its generation empty.  Needs root.  Raises ``OSError``; calling it again resumes.
 
     ``user`` is the guest's user, ``root`` the tree that the guest sees.  ``lasting``: keep the log until the restored files are on disk.
     ``trust``: undo what is left of a damaged log.  ``booted``: home has rebooted since the guest ran, so skip what the boot removed from
     /tmp (:mod:`mig.homefs.undo.rollback.volatile_dirs`).  ``watched``: the writer of the newest generation still watches for other writers.
+    ``unshared``: the files of which it knows that they have had none.
     """
     directory = os.path.realpath(directory)
     begun = progress.begun(directory)
@@ -82,6 +83,7 @@ def undo(
             if booted and not why:
                 why = _moved_in(directory, numbers, user, look)
             watched = watched and numbers == [to]
+            history.unshared.update(unshared if watched else ())
             if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user, watched=watched):
                 return Result(found)
             if found := _split(directory, numbers, history, user, booted=booted):

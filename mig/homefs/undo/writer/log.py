@@ -164,7 +164,7 @@ class UndoLog:
         self._syncer.invalidate()
         with self._settling:
             durable.forget(self.directory)
-            done = undo(self.directory, to, user=user, root=self._root, watched=self.on)
+            done = undo(self.directory, to, user=user, root=self._root, watched=self.on, unshared=self.writers.sole_writer.proven())
             if not done.conflicts:
                 self._remove([n for n in self._numbers() if n > to])
                 if to in self._kept:  # its empty log stays until the next is there, for which there may be no room

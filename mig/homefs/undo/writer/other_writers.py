@@ -16,14 +16,18 @@ import select
 import threading
 from collections.abc import Callable
 
+from mig.homefs.undo.checksum import BLOCK
 from mig.homefs.undo.records import OPEN_AT, SHARED_AT, Key
 from mig.homefs.undo.writer.generation import Generation
+from mig.homefs.undo.writer.sole_writer import SoleWriter
 from mig.homefs.undo.writer.touched import File
 from mig.kernel import libc, openers, procfs, syscalls
 
 log = logging.getLogger(__name__)
 
 _FAN_MODIFY, _FAN_MARK_FLUSH = 0x2, 0x80
+_TOUCH = os.O_WRONLY | os.O_CREAT | os.O_NOCTTY | os.O_NONBLOCK
+"""The flags with which touch(1) opens a file.  They allow no mapping."""
 _BETWEEN_S = 0.1
 """Minimum seconds between scans of /proc."""
 _MAPPING = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)  # map_files has no leading zeros
@@ -40,14 +44,16 @@ class SharedFlags:
     def __init__(self, files: Callable[[], dict[Key, File]], active: Callable[[], Generation | None]) -> None:
         self._files, self._active = files, active
         self._watch: WriterWatch | None = None
+        self.sole_writer = SoleWriter()
 
     def begin_generation(self) -> None:
         """Start watching, or forget the files of the previous generation."""
         if self._watch is not None:
             self._watch.forget()
+            self.sole_writer.forget()
             return
         try:
-            self._watch = WriterWatch(self._set, self._set_all)
+            self._watch = WriterWatch(self._set, self._flag, self._set_all)
         except (OSError, RuntimeError) as e:
             log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
 
@@ -56,6 +62,7 @@ class SharedFlags:
         watch, self._watch = self._watch, None
         if watch is not None:
             watch.close()
+        self.sole_writer.close()
 
     def watch(self, file: File, fd: int, *, shared: bool) -> None:
         """Watch a file, or else flag it at once.  ``shared``: another process may already have it open."""
@@ -70,6 +77,8 @@ class SharedFlags:
         if self._watch is not None and not file.seen[SHARED_AT] and (shared or was or not file.new):
             try:
                 self._watch.shared(key, fd, shared=shared)
+                if not shared and file.found is not None and file.size > BLOCK:
+                    self.sole_writer.watch(key, fd)
                 was_open, file.seen[OPEN_AT] = file.seen[OPEN_AT], shared
                 if shared and not was_open and (generation := self._active()) is not None:
                     generation.sync_seen()  # that process's write may reach the disk before the record of it
@@ -81,6 +90,10 @@ class SharedFlags:
             self._set(key)
 
     def _set(self, key: Key) -> None:
+        self.sole_writer.exclude(key)
+        self._flag(key)
+
+    def _flag(self, key: Key) -> None:
         """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`WriterWatch`."""
         if (file := self._files().get(key)) is not None and not file.seen[SHARED_AT] and (generation := self._active()) is not None:
             file.seen[SHARED_AT] = 1
@@ -93,12 +106,12 @@ class SharedFlags:
 class WriterWatch:
     """A fanotify watcher for other writers.  Must be created with root's privileges; raises ``OSError`` and ``RuntimeError``.
 
-    ``found`` and ``lost`` run in a thread that every open of a watched file waits for, including the server's own.  They must take none
-    of their locks.  ``lost`` is called for an event whose file is unknown.
+    The callbacks run in a thread that every open of a watched file waits for, including the server's own.  They must take none
+    of their locks.  ``lost`` is called for an event whose file is unknown, and ``touched`` instead of ``found`` for touch(1).
     """
 
-    def __init__(self, found: Callable[[Key], None], lost: Callable[[], None]) -> None:
-        self._found, self._lost, self._events = found, lost, openers.Openers()
+    def __init__(self, found: Callable[[Key], None], touched: Callable[[Key], None], lost: Callable[[], None]) -> None:
+        self._found, self._touched, self._lost, self._events = found, touched, lost, openers.Openers()
         self._end, self._over = os.eventfd(0, os.EFD_CLOEXEC), threading.Event()
         self._suspects: set[Key] = set()
         self._asked = threading.Event()
@@ -155,12 +168,17 @@ class WriterWatch:
                     self._lost()
                     continue
                 for event in events:
-                    if event.pid != me and (not event.asks or openers.opens_to_write(event.pid)):
-                        st = os.fstat(event.fd)
-                        self._found((st.st_dev, st.st_ino))
+                    if event.pid != me:
+                        self._report(event)
                     self._events.allow(event.fd) if event.asks else os.close(event.fd)
         finally:
             self._events.close()
+
+    def _report(self, event: openers.Event) -> None:
+        flags = openers.open_flags(event.pid) if event.asks else set()
+        if not flags or any(each & openers.WRITING for each in flags):
+            st = os.fstat(event.fd)
+            (self._touched if flags == {_TOUCH} else self._found)((st.st_dev, st.st_ino))
 
     def _scan(self) -> None:
         """Scan for mappings in a separate thread: reading a process's maps blocks during its page faults, which may wait for an open of

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import time
@@ -87,6 +88,45 @@ def test_a_chmod_hides_no_write_to_another_part_of_a_database(home: Home, log_di
         os.utime(s.f, ns=(st.st_atime_ns, st.st_mtime_ns))
     s.f.chmod(0o600)
     s.refuses()
+
+
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_a_database_may_be_touched(home: Home, log_directory: str, writes_again: bool) -> None:
+    s = Scene(home, log_directory)
+    s.write(b"job", 0)
+    next_tick()
+    CHANGES["touch"](s.f)
+    os.utime(s.f)
+    if writes_again:
+        s.write(b"job", 9)
+    undone = home.ask("undo", to=1)
+    assert undone["conflicts"] == [] and "warnings" not in undone and s.f.read_bytes() == OLD
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("how", ["write", "truncate", "mapping", "earlier descriptor", "after a mark", "unwatched"])
+def test_a_touch_hides_no_write_to_another_part_of_a_database(home: Home, log_directory: str, how: str) -> None:
+    s = Scene(home, log_directory)
+    fd = os.open(s.f, os.O_RDWR) if how == "earlier descriptor" else None
+    s.write(b"job", 0)
+    if how == "after a mark":
+        s.mark(2)
+    elif how == "unwatched":
+        s.kill()
+    next_tick()
+    if how == "truncate":  # without an open
+        os.truncate(s.f, 20_000)
+        os.truncate(s.f, len(OLD))
+    elif how in ("mapping", "earlier descriptor"):
+        with open(fd or s.f, "r+b") as f, mmap.mmap(f.fileno(), 0) as m:
+            m[40_000:40_005] = b"other"
+    else:
+        with open(os.open(s.f, os.O_WRONLY | os.O_CREAT | os.O_NOCTTY | os.O_NONBLOCK), "wb") as like_touch:
+            os.pwrite(like_touch.fileno(), b"other", 40_000)
+    CHANGES["touch"](s.f)
+    if how == "after a mark":
+        s.write(b"job", 0)
+    assert (undo(log_directory, 1).conflicts if how == "unwatched" else s.undo()) == [f"{s.f}: somebody else has changed it"]
 
 
 def test_a_directory_keeps_its_new_mode_unless_the_job_could_not_repeat_its_work(home: Home, log_directory: str) -> None:
