@@ -20,6 +20,8 @@ from mig.kernel import procfs
 
 _HEADER = b"SQLite format 3\0"
 _SALT = 0x5A17 << 48
+_BY_SQLITE = os.O_RDWR | os.O_NOFOLLOW
+"""SQLite opens with one of these flags.  cp(1) does not, nor does CRIU, which reopens each file at a dump and may pass for the guest."""
 _HOME, _UNKNOWN = 0, -1
 Origins = dict[Key, tuple[int, str]]
 """For each database that the guest had open at its last dump: the device number under which it was opened, and its path."""
@@ -51,7 +53,7 @@ class Databases:
             return 0
         if origin != _UNKNOWN or self._arrival.is_renumbered:
             return _SALT
-        if node.handles > 1:  # the file server was restarted, and no longer knows
+        if node.handles > 1 and flags & _BY_SQLITE:  # the file server was restarted, and no longer knows
             what = f"it has opened the SQLite database {procfs.readlink(f'/proc/self/fd/{fd}')} beside a connection from before its restart"
             self._warn(f"{what}, and the two may not exclude each other")
         return 0

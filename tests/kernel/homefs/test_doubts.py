@@ -63,6 +63,15 @@ def test_a_connection_from_home_excludes_a_later_one_on_a_second_host_with_the_s
     copy.end()
 
 
+@pytest.mark.parametrize(("code", "warnings"), [
+    ("sqlite3.connect('db')", 1), ("sqlite3.connect('file:db?mode=ro', uri=True)", 1), ("open(f'/proc/self/fd/{first}')", 0),
+])  # fmt: skip
+def test_only_sqlites_open_is_a_second_connection_for_a_new_file_server(asking: Home, code: str, warnings: int) -> None:
+    asking.run('open("db", "wb").write(b"SQLite format 3" + bytes(1))')
+    asking.host().start(RESTORED.format(flags=0) + f"import sqlite3; ioctls.hello('.', 300, 300, restored=True); {code}").end()
+    assert ["beside a connection" in text for text, _ in doubts(asking)] == [True] * warnings
+
+
 @pytest.mark.parametrize("intrudes", [True, False])
 def test_a_short_read_lock_during_the_handover_is_reported(asking: Home, intrudes: bool) -> None:
     asking.run('open("file", "wb").write(b"x" * 1000)')
