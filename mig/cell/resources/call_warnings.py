@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
+import re
 import signal
 import socket
 from collections.abc import Callable, Iterable
@@ -46,6 +48,8 @@ Older JVMs read the IPv6 routes by themselves, to find the scope of link-local a
 _COPIED_TABLES = 'filename.ustring ~ "/proc*/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
 _INTERFACE_OPTIONS = {socket.SOL_SOCKET: (25, 62), socket.IPPROTO_IP: (35, 42, 46), socket.IPPROTO_IPV6: (20, 42, 46)}
 """``SO_BINDTODEVICE``, ``SO_BINDTOIFINDEX``, and the options that can join a multicast group by an interface's index."""
+_WANTS_BIRTH = "mask & 0x800 && !(mask & 0x80)"
+"""``STATX_BTIME`` without ``STATX_CTIME``. Node, Rust and Java ask for all times in every call, whether they need them or not."""
 _FORKS_PER_CPU = 4
 """The number of forks that cost as much to inherit an event as one CPU costs to open it."""
 
@@ -218,6 +222,13 @@ class CallWarnings:
         """Detect reads of the mount table."""
         what = f"it has read the mount table on {self._node}, which does not list home's file systems"
         self._add(partial(MountTableReads, cgroup), f"{what}; if it needs their mount points, types or devices, {_AT_HOME}")
+
+    def watch_birth_times(self, cgroup: Path, *, has_older_home: bool) -> None:
+        """Detect requests for a birth time if there are none, because FUSE lacks them before Linux 6.6, or home does not send them."""
+        if has_older_home or [int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] < [6, 6]:
+            remedy = "upgrade its home" if has_older_home else "use a node with Linux 6.6"
+            warning = f"it has asked for a file's birth time on {self._node} in vain; {remedy}, or run it without moves or checkpoints"
+            self._add(partial(Counter, "syscalls/sys_enter_statx", _WANTS_BIRTH, cgroup=str(cgroup)), warning)
 
     def watch_interfaces(self, cgroup: Path, home: HomesNetwork | None) -> None:
         """Detect uses of what the cell does not reproduce of home's interfaces and routes."""

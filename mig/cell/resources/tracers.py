@@ -72,6 +72,8 @@ class Tracers:
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
         self._calls.watch_signals(cgroup, prepared.cell.spec, request.relatives or ())
         self.cpu_clocks.prepare(cgroup, max(facts.cpu_s, request.cpu_s or 0.0))
+        if request.kind == "remote" or request.saves:
+            self._calls.watch_birth_times(cgroup, has_older_home=not request.children)
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":

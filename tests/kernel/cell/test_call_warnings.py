@@ -5,6 +5,10 @@ import sys
 
 import pytest
 
+from tests.support.traced_cgroup import group
+
+__all__ = ["group"]  # fixtures
+
 WITHOUT_ACCESS = """
 import os
 from mig.cell.resources.call_warnings import CallWarnings
@@ -70,3 +74,20 @@ with tempfile.NamedTemporaryFile(dir="/tmp") as file:
 def test_so_does_a_handover_of_locks_without_them():
     (warning,) = subprocess.check_output([sys.executable, "-c", HANDOVER_WITHOUT_ACCESS], text=True).splitlines()
     assert warning.startswith("its home cannot check that its write lock on /tmp/")
+
+
+BIRTH_TIMES = """
+import os, sys
+from mig.cell.resources.call_warnings import CallWarnings
+warnings = CallWarnings("n2")
+warnings.watch_birth_times(sys.argv[1], has_older_home=False)
+for script in ("ls -l /; stat /; stat -c %Y /", "stat -c %W /"):
+    os.system(f"echo $$ > {sys.argv[1]}/cgroup.procs; exec >/dev/null; {script}")
+    print(["birth time" in warning for warning in warnings.take()])
+"""
+
+
+@pytest.mark.thorough
+def test_so_does_a_request_for_a_birth_time_on_an_old_kernel(group):
+    said = subprocess.check_output(["setarch", "--uname-2.6", sys.executable, "-c", BIRTH_TIMES, group], text=True)
+    assert said.split() == ["[]", "[True]"]
