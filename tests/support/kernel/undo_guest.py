@@ -53,9 +53,9 @@ class RequestingGuest:
             self.did.append(what.__name__)
         except OSError:
             pass
-        self._forget_removed()
+        self.forget_removed()
 
-    def _forget_removed(self) -> None:
+    def forget_removed(self) -> None:
         """As a host's kernel does, after which home may reuse their inode numbers."""
         nodes = self.mount.nodes
         for number in nodes.by_id.keys() - {node for node, _ in self._open}:

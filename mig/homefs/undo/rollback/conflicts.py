@@ -86,6 +86,8 @@ class ConflictCheck:
     def _of_name(self, place: Directory, name: bytes, key: Key) -> str:
         if (now := self._tree.key(place, name)) != key:
             return "somebody else has removed it" if now == NOTHING else "somebody else has put something in its place"
+        if self._history.settled == r.New(0, key):
+            return self._of_unconfirmed(place, name, key)
         if key not in self._history.left or key in self.checked:
             return ""
         with self._tree.opened(place, name, key) as fd:
@@ -106,6 +108,13 @@ class ConflictCheck:
                 if lacks or key in self._history.reset:
                     self._overridden[path_of(place, name)] = st
             return self._of_contents(key, fd) if stat.S_ISREG(st.st_mode) else ""
+
+    def _of_unconfirmed(self, place: Directory, name: bytes, key: Key) -> str:
+        """Check the file that the server was creating when it died.  The guest never got to write to it."""
+        if (st := self._tree.look(place, name)) is None or not stat.S_ISREG(st.st_mode):
+            return ""
+        self.checked[key] = st.st_size, st.st_mtime_ns
+        return CHANGED if st.st_size else ""
 
     def _is_recreated(self, key: Key, fd: int) -> bool:
         """Return whether another file has got the inode number since the guest's last change."""

@@ -147,9 +147,7 @@ class History:
             if isinstance(record, r.New):
                 assert make is not None
                 self.versions[record.key] = [Version(generation, 0, contents(record.slot))]
-                self.kept.pop(record.key, None)
-                self.masked.discard(record.key)
-                self._made(make, record.key, record.slot)
+                self._made(make, record, slots)
             elif isinstance(record, r.NAMES) and look is not None and n == names[-1] and not self._was_done(done, n, look, handle):
                 self.settled = r.Failed()
                 continue
@@ -159,7 +157,7 @@ class History:
                 make = step
                 if look is not None and not has_result(done[n:]):
                     self.settled = r.New(0, look(step.place, step.name))
-                    self._made(step, self.settled.key, 0)
+                    self._made(step, self.settled, slots)
                     self.versions.pop(self.settled.key, None)
             if isinstance(record, (r.Found, r.New)) and record.slot and not step.refused:
                 slots[record.key] = record.slot
@@ -366,11 +364,15 @@ class History:
         empty = {(step.place, step.name) for step in self.steps if step.made and is_empty(step.made) and is_plain(step.place)}
         return set(filter(is_plain, self.made)), {name for name in empty if changes[name] == 1}
 
-    def _made(self, make: Step, key: Key, slot: int) -> None:
-        make.made = self.names[make.place, make.name] = key
+    def _made(self, make: Step, new: r.New, slots: dict[Key, int]) -> None:
+        """Record the result of ``make``, and forget a deleted file that has had its inode number."""
+        make.made = self.names[make.place, make.name] = key = new.key
+        for state in (slots, self.left, self.kept):
+            state.pop(key, None)
+        self.masked.discard(key)
         self._new.add(key)
         if make.moved is not None:
-            self._directories[slot] = make.moved
+            self._directories[new.slot] = make.moved
             make.moved.key = key
 
     def _rename(self, step: Step, rename: r.Rename) -> None:
