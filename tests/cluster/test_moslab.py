@@ -154,6 +154,7 @@ def test_up_that_is_told_to_end_takes_all_with_it(name: str, number: signal.Sign
     assert traces(name) == {}
 
 
+@pytest.mark.thorough
 def test_up_with_a_daemon_that_ends(name: str) -> None:
     r = moslab("--lab", name, "up", "1", "--set", 'interfaces=["nowhere0"]')
     assert r.returncode == 4 and "nowhere0" in r.stderr, r.stderr
@@ -183,6 +184,7 @@ def test_a_killed_daemon_stays_dead_until_restarted(lab: Any) -> None:
     assert not lab.alive("n1", again)
 
 
+@pytest.mark.thorough
 def test_a_started_node_is_in_the_pool_again(lab: Any) -> None:
     lab.kill("n3")
     lab.start("n3")
@@ -285,6 +287,7 @@ def reads_in_vain(lab: Any, node: str, pid: int) -> bool:
     return bool(lab.path(node, f"/proc/{pid}/syscall").read_text().startswith("45 "))
 
 
+@pytest.mark.thorough
 def test_cut_and_heal(bare_lab: Any) -> None:
     assert hears(bare_lab) and hears(bare_lab, "n2", "n1")
     bare_lab.moslab("cut", "n2", check=True)
@@ -296,6 +299,7 @@ def test_cut_and_heal(bare_lab: Any) -> None:
     bare_lab.moslab("heal", "n2", check=True)
 
 
+@pytest.mark.thorough
 def test_link_and_speed(own_lab: Callable[..., Any]) -> None:
     lab = own_lab("--no-wait", "--link", "100mbit", "--speed", "n2=0.5", "--set", "auto=all", "--set", "gossip_s=0.5", nodes=2)
     assert "tbf" in lab.run("n1", "tc qdisc show dev eth0; true").stdout

@@ -109,6 +109,7 @@ def test_ipv6_too(lab: Any, outsider: Outsider) -> None:
         lab.run("n1", f"ip addr del {home}/64 dev eth0", check=True)
 
 
+@pytest.mark.thorough
 def test_much_comes_by_a_connection_that_was_made_on_localhost(lab: Any, guest: Servant, at_home: Servant) -> None:
     """Its packets are larger than a queue of the kernel takes."""
     port = next(_ports)
@@ -323,6 +324,7 @@ def test_a_server_comes_home_though_connections_were_closed_at_its_port(lab: Any
     assert guest.ask("c.recv(9)") == b"hello"
 
 
+@pytest.mark.thorough
 def test_its_network_outlives_new_rules_of_the_firewall(lab: Any, guest: Servant, at_home: Servant) -> None:
     """A firewall that is started again begins by removing all rules, but those that somebody else owns."""
     port = next(_ports)

@@ -9,6 +9,7 @@ import pytest
 from tests.cluster.conftest import LabUnderTest
 
 
+@pytest.mark.thorough
 def test_a_host_lists_a_guest_as_soon_as_it_runs(lab: LabUnderTest) -> None:
     for n in range(4):  # a scan may happen to find one of them
         pid = lab.spawn("n1", ["mosrun", "-N", "n2", "sh", "-c", f": > /tmp/new-guest-{n}; exec sleep 600"])

@@ -71,6 +71,7 @@ def test_what_cannot_move_is_told_beforehand_and_goes_on(lab: Any, uid: int, obj
     all_right(lab, uid, round_trip.stays, [[o for o in objects if o.refused]])
 
 
+@pytest.mark.thorough
 def test_what_a_guest_makes_on_its_host_is_told_by_a_dry_run(lab: Any) -> None:
     """At home and on the host: nobody at home sees what it has."""
     code = """import os, time

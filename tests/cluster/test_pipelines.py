@@ -79,6 +79,7 @@ def test_head(lab: Any) -> None:
     assert finished(lab, shell) == "y\n141 0\n"
 
 
+@pytest.mark.thorough
 def test_a_guest_that_stops_reading_ends_its_writer(lab: Any) -> None:
     guest = "echo pid $$ >&2; while [ ! -e /tmp/go ]; do read l; sleep 0.01; done; echo $l"
     shell = lab.spawn("n1", f"yes | bash -c '{guest}' 2>/tmp/pid; echo ${{PIPESTATUS[*]}}")

@@ -6,10 +6,13 @@ import json
 import signal
 from typing import Any
 
+import pytest
+
 from tests.support.lab.helpers import migrate
 from tests.support.lab.logins import seen_from
 
 
+@pytest.mark.thorough
 def test_a_third_node_lists_a_guest_once_and_names_a_silent_node(lab: Any) -> None:
     pid = lab.spawn("n1", ["sleep", "1000"])
     migrate(lab, pid, "n2")

@@ -33,6 +33,7 @@ def test_a_file_that_is_now_writable(lab, earlier):
         s.do("os.unlink(name)")
 
 
+@pytest.mark.thorough
 def test_a_file_that_the_user_may_only_read(lab):
     lab.run("n1", "printf %-8192s theirs > /tmp/read-only; chmod 644 /tmp/read-only", check=True)
     with servant(lab) as s:

@@ -199,6 +199,7 @@ def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(la
         assert away(lab, show) == lab.run("n1", show, USER).stdout, change
 
 
+@pytest.mark.thorough
 def test_a_later_job_has_network_locks_and_a_shared_offset(lab: Any) -> None:
     away(lab, "true")
     first = idle(lab, "n1")

@@ -201,6 +201,7 @@ def test_keys_one_by_one(lab: Any) -> None:
     assert "-icanon" not in sh.run("stty -a")
 
 
+@pytest.mark.thorough
 def test_size_of_the_window(lab: Any) -> None:
     sh = Shell(lab, dimensions=(30, 90))
     pid = sh.start(f"{ASK} size")

@@ -87,6 +87,7 @@ def test_the_guest_leads_its_own_session(within: Callable[[Test], None]) -> None
     within(test)
 
 
+@pytest.mark.thorough
 def test_a_child_of_a_shell_that_leads_the_session(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes(shell='"$@"; exit $?', start_new_session=True)
@@ -97,6 +98,7 @@ def test_a_child_of_a_shell_that_leads_the_session(within: Callable[[Test], None
     within(test)
 
 
+@pytest.mark.thorough
 def test_session_leader_and_parent_are_two_processes(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes(shell="""bash -c '"$@"; exit $?' inner "$@"; exit $?""", start_new_session=True)
@@ -127,6 +129,7 @@ def test_the_parent_is_pid_1(within: Callable[[Test], None], sid: str) -> None:
     within(test)
 
 
+@pytest.mark.thorough
 def test_threads_and_a_tree(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes("threads", "children")
@@ -192,6 +195,7 @@ def test_a_terminal_that_is_not_the_controlling_one(within: Callable[[Test], Non
     within(test)
 
 
+@pytest.mark.thorough
 def test_a_terminal_that_is_not_the_controlling_one_of_another_leaders_session(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_terminal(line="""setsid -w sh -c 'GUEST; exit $?'""")
@@ -202,6 +206,7 @@ def test_a_terminal_that_is_not_the_controlling_one_of_another_leaders_session(w
     within(test)
 
 
+@pytest.mark.thorough
 def test_home_again(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_terminal("threads")
@@ -276,6 +281,7 @@ def test_a_kill_of_everything_is_told_as_the_guests_end(within: Callable[[Test],
     within(test)
 
 
+@pytest.mark.thorough
 def test_cpu_time_and_end_of_file(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes()
@@ -330,6 +336,7 @@ def test_the_guest_runs_only_after_go_when_criu_dies_at_the_barrier(within: Call
     within(test)
 
 
+@pytest.mark.thorough
 def test_a_failed_restore_quotes_criu(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes()

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from collections.abc import Iterable
 
+import pytest
+
 from mig import losses
 from mig.channels import preview
 from mig.channels.base import reopen
@@ -181,6 +183,7 @@ async def test_a_guest_that_waits_after_a_preview_reads_on_at_full_speed() -> No
     home.close()
 
 
+@pytest.mark.thorough
 @in_loop
 async def test_sixty_hops_of_a_guest_that_polls_lose_and_double_nothing() -> None:
     r, w = os.pipe()

@@ -143,6 +143,7 @@ def test_other_users_may_look_and_not_touch(standing: tuple[Node, Node], sleeper
         os.waitpid(child, 0)
 
 
+@pytest.mark.thorough
 def test_locks_and_jobs_outlive_the_daemon(nodes: tuple[Node, Node], sleeper: subprocess.Popen[bytes]) -> None:
     n1, _ = nodes
     assert n1.ask("job", pid=sleeper.pid, flags={})["hold"] is False
@@ -303,6 +304,7 @@ def launch(on: Node, /, program: str, **flags: Any) -> tuple[subprocess.Popen[by
     return p, answer
 
 
+@pytest.mark.thorough
 def test_a_job_that_cannot_start_there_starts_here(nodes: tuple[Node, Node]) -> None:
     """It is held at its exec; the other node is full by then; it is let go, untraced, unfrozen, in its old cgroup."""
     n1, n2 = nodes

@@ -31,6 +31,7 @@ def test_a_pool_that_has_only_ipv6(machines: Callable[[str], Machine]) -> None:
     assert a.row("b")["addr"] == "fd00:77::2"
 
 
+@pytest.mark.thorough
 def test_one_with_two_cards_is_seen_on_both(machines: Callable[[str], Machine]) -> None:
     """``-i`` names both; the two others have no wire to each other and are routed by the one in the middle."""
     a, b, c = machines("a"), machines("b"), machines("c")

@@ -63,6 +63,7 @@ while True:
         assert forecasts.is_worker(p)
 
 
+@pytest.mark.thorough
 def test_exited_processes_predict_the_lifetime_of_their_namesakes(tmp_path):
     (program := tmp_path / tmp_path.parent.name[-15:]).symlink_to("/bin/sh")  # a name that no other process has
     table = ProcessTable()

@@ -184,6 +184,7 @@ def test_the_doctor_of_the_machine_is_no_stranger_and_names_who_has_the_port(mac
         other.communicate(b"\n")
 
 
+@pytest.mark.thorough
 def test_an_invitation_tells_all_addresses_of_the_machine(machines: Callable[[str], Machine]) -> None:
     """``mosctl invite`` where there is a second card."""
     a = machines("a")

@@ -182,6 +182,7 @@ def test_the_rest_of_a_write_has_the_credentials_of_its_process(start: Start) ->
 
 
 @pytest.mark.parametrize("side", ["slave", "master", "/dev/tty"])
+@pytest.mark.thorough
 def test_a_write_to_a_terminal_is_refused_or_completed(start: Start, side: str) -> None:
     master, slave = os.openpty()
     tty.setraw(slave)

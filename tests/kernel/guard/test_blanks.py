@@ -73,7 +73,8 @@ def test_the_outcome_is_as_at_home(home: Home, host: Host, case: str) -> None:
         assert come_home() == []
 
 
-@pytest.mark.parametrize("is_older", [False, pytest.param(True, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.thorough
 def test_attributes_of_a_file_that_was_fetched_later_are_merged(home: Home, host: Host, is_older: bool) -> None:
     """It inherits no ACL on the guard.  In the store of an older version, a difference is a conflict."""
     home.run(FILES + f"    os.chown('b', 5, 6); os.setxattr('b', 'user.a', b'old'); os.setxattr('.', 'system.posix_acl_default', {acl(7)})")
@@ -88,6 +89,7 @@ def test_attributes_of_a_file_that_was_fetched_later_are_merged(home: Home, host
         assert {name: os.getxattr(b, name) for name in os.listxattr(b)} == {"user.a": b"others"}
 
 
+@pytest.mark.thorough
 def test_a_file_that_was_fetched_later_is_compared_by_content(home: Home, host: Host) -> None:
     """Both get a new ctime at home: one by chmod, the other by an edit that keeps size and mtime."""
     home.run(FILES)

@@ -94,6 +94,7 @@ def test_a_copy_is_what_was_there_at_the_mark(home: Home, host: Host, kept: str)
     assert sent[0].bytes > sent[2].bytes > 0, "what has not changed does not travel again"
 
 
+@pytest.mark.thorough
 def test_a_number_that_another_file_has_by_now(home: Home, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the undo log is on another disk, it has copies of deleted files, and their inodes are free."""
     kept = tempfile.mkdtemp(prefix="mig-guard-", dir="/dev/shm")
