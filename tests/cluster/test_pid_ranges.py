@@ -76,6 +76,9 @@ def test_a_range_is_renewed_and_home_skips_it_with_pid_max_32768(own_lab: Any) -
         idle.move("n3")
         many, (next_of_idle,) = allocate(busy, 4000), allocate(idle, 1)
         assert max(many) - min(many) > 2048, "it has had several ranges"
+        # Start a range, so that it lasts to the end: one that is chosen later may have the PIDs of home's exited threads.
+        while abs(many[-1] - many[-21] - 20) < 10:
+            many += allocate(busy, 20)
         set_cursor(lab, next_of_idle - 5000 if next_of_idle > 5300 else 28000 + next_of_idle % 4000)
         of_home = allocate(at_home, 6000)
         later = allocate(idle, 100) + allocate(busy, 100)
