@@ -3,7 +3,7 @@
 On a local file system the node's descriptor guarantees that.  On a network or FUSE file system the number can pass to a new file in spite
 of it, and two files can have it at once, as in an export of btrfs subvolumes.  A FUSE daemon that works by paths also gives each hard link
 an inode of its own, which ends with that name.  File handles tell all of these apart, and each gets a node.
-CIFS and 9P have no handles, so there the attributes must do.
+CIFS and 9P have no handles, so there the link count and the attributes must do.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import errno
 import os
 import stat
 
+from mig.homefs.bind_mounts import mount_id
 from mig.homefs.node import Node, is_unchanged
 from mig.kernel import handles, libc, openers
 
@@ -47,7 +48,15 @@ def is_file_of(node: Node, fd: int, st: os.stat_result) -> bool:
     try:
         return handles.of(fd) == handles.of(node.fd)
     except OSError:
-        return _has_same_path(fd, node.fd) or not (is_deleted(node.fd) or _differ(node.fd, fd))
+        return _has_same_path(fd, node.fd) or not (is_deleted(node.fd) or _has_too_many_names(node, fd) or _differ(node.fd, fd))
+
+
+def _has_too_many_names(node: Node, fd: int) -> bool:
+    """Return whether ``fd`` has a second name on the node's mount, other than by case, which the node's file cannot have."""
+    with contextlib.suppress(OSError):  # it has just been deleted, or its path is too long
+        paths = {os.readlink(f"/proc/self/fd/{each}").casefold() for each in (fd, node.fd)}
+        return len(paths) > 1 and mount_id(fd) == mount_id(node.fd) and is_another_file(node, _fresh_stat(fd))
+    return False
 
 
 def _differ(one: int, other: int) -> bool:

@@ -48,8 +48,8 @@ Older JVMs read the IPv6 routes by themselves, to find the scope of link-local a
 _COPIED_TABLES = 'filename.ustring ~ "/proc*/net/route" || comm == "ip" || comm == "ifconfig" || comm == "route"'
 _INTERFACE_OPTIONS = {socket.SOL_SOCKET: (25, 62), socket.IPPROTO_IP: (35, 42, 46), socket.IPPROTO_IPV6: (20, 42, 46)}
 """``SO_BINDTODEVICE``, ``SO_BINDTOIFINDEX``, and the options that can join a multicast group by an interface's index."""
-_WANTS_BIRTH = "mask & 0x800 && !(mask & 0x80)"
-"""``STATX_BTIME`` without ``STATX_CTIME``. Node, Rust and Java ask for all times in every call, whether they need them or not."""
+_WANTS_BIRTH = "mask & 0x800"
+"""``STATX_BTIME``. Node, Rust and Java ask for it in every call, and nothing shows whether they use it."""
 _FORKS_PER_CPU = 4
 """The number of forks that cost as much to inherit an event as one CPU costs to open it."""
 
@@ -227,7 +227,7 @@ class CallWarnings:
         """Detect requests for a birth time if there are none, because FUSE lacks them before Linux 6.6, or home does not send them."""
         if has_older_home or [int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] < [6, 6]:
             remedy = "upgrade its home" if has_older_home else "use a node with Linux 6.6"
-            warning = f"it has asked for a file's birth time on {self._node} in vain; {remedy}, or run it without moves or checkpoints"
+            warning = f"it got no birth times of files on {self._node}; if it needs them, {remedy}, or run it without moves or checkpoints"
             self._add(partial(Counter, "syscalls/sys_enter_statx", _WANTS_BIRTH, cgroup=str(cgroup)), warning)
 
     def watch_interfaces(self, cgroup: Path, home: HomesNetwork | None) -> None:

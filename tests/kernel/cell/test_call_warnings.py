@@ -81,13 +81,14 @@ import os, sys
 from mig.cell.resources.call_warnings import CallWarnings
 warnings = CallWarnings("n2")
 warnings.watch_birth_times(sys.argv[1], has_older_home=False)
-for script in ("ls -l /; stat /; stat -c %Y /", "stat -c %W /"):
+for script in ("ls -l /; stat -c %Y /", sys.argv[2]):
     os.system(f"echo $$ > {sys.argv[1]}/cgroup.procs; exec >/dev/null; {script}")
     print(["birth time" in warning for warning in warnings.take()])
 """
 
 
 @pytest.mark.thorough
-def test_so_does_a_request_for_a_birth_time_on_an_old_kernel(group):
-    said = subprocess.check_output(["setarch", "--uname-2.6", sys.executable, "-c", BIRTH_TIMES, group], text=True)
+@pytest.mark.parametrize("command", ["stat -c %W /", "stat /"], ids=["alone", "with all times"])
+def test_so_does_a_request_for_a_birth_time_on_an_old_kernel(group, command):
+    said = subprocess.check_output(["setarch", "--uname-2.6", sys.executable, "-c", BIRTH_TIMES, group, command], text=True)
     assert said.split() == ["[]", "[True]"]

@@ -77,9 +77,17 @@ def test_links_of_a_changing_file_are_no_collision(places: tuple[Home, Host]) ->
 
 
 @pytest.mark.parametrize("places", ["", WITHOUT_HANDLES], ids=["handles", "no handles"], indirect=True)
-def test_two_files_with_one_number_stay_apart(places: tuple[Home, Host]) -> None:
+@pytest.mark.parametrize("has_links", [False, True])
+def test_two_files_with_one_number_stay_apart(places: tuple[Home, Host], has_links: bool) -> None:
     home, host = places
-    home.run("for d in 'ab': open(f'real/{d}/file', 'w').write(d); os.utime(f'real/{d}/file', (0, ord(d)))")
+    home.run(f"""
+        for _ in range(10000):  # until they have the same times too, like a file and its snapshot
+            for d in "ab": os.write(fd := os.open("real/" + d + "/file", os.O_WRONLY | os.O_CREAT), d.encode()); os.close(fd)
+            if len(set(os.stat("real/" + d + "/file").st_ctime_ns for d in "ab")) == 1: break
+            for d in "ab": os.unlink("real/" + d + "/file")
+        if {has_links}:
+            for d in "ab": os.link("real/" + d + "/file", "real/" + d + "/link"); os.utime("real/" + d + "/file", (0, ord(d)))
+    """)
     host.run("""
         a, b = open("net/a/file", "r+"), open("net/b/file", "r+")
         assert (a.read(), b.read()) == ("a", "b")
