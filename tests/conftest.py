@@ -40,17 +40,19 @@ def own_session() -> None:
         os.setsid()
 
 
-def keys_interrupt() -> None:
-    """A shell without job control starts what it runs in the background with these ignored, and what we start would inherit that."""
+def reset_ignored_signals() -> None:
+    """A shell's background jobs ignore SIGINT and SIGQUIT, and nohup(1) ignores SIGHUP. The programs that we start would inherit that."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler does not outlive an exec
 
 
 def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(20_000)  # at the default of 700, parsing and state exploration spend much of their time in collections
     clone.compile_sources()
     own_session()
-    keys_interrupt()
+    reset_ignored_signals()
     os.environ.pop("PYTHONUNBUFFERED", None)  # else a guest's print is several writes, and a test could read half a line
     os.environ[MARK] = uuid.uuid4().hex  # every process that descends from this run carries it
     config.stash[_report] = []
