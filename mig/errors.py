@@ -49,6 +49,10 @@ class MigError(Exception):
         """Return the lines that a command prints: the message, each reason, and the hint."""
         return [self.message, *(f"  - {r}" for r in self.reasons), *([f"  ({self.hint})"] if self.hint else ())]
 
+    def one_line(self) -> str:
+        """Return the message, the reasons and the hint as one line, for an event or a log."""
+        return "; ".join(filter(None, [self.message, *self.reasons, self.hint]))
+
 
 class BadInput(MigError):
     """The process, node or argument does not exist, or the process is already on that node; nothing was changed.

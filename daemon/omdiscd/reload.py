@@ -71,7 +71,7 @@ class Reloader:
         try:
             self.reload()
         except MigError as e:
-            log.error("not reloaded, everything stays as it was: %s", "; ".join(e.lines()))
+            log.error("not reloaded, everything stays as it was: %s", e.one_line())
 
     def _keys(self, cluster: list[bytes]) -> list[str]:
         if bool(cluster) != self.has_key:

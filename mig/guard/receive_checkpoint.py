@@ -71,7 +71,7 @@ def main() -> int:
             log.info("checkpoint %d of %s (%d) is here", number, about.comm, about.pid)
         except (MigError, OSError, EOFError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(str(e) or type(e).__name__)
-            log.error("no checkpoint of %s (%d): %s", about.comm, about.pid, "; ".join(error.lines()))
+            log.error("no checkpoint of %s (%d): %s", about.comm, about.pid, error.one_line())
             wire.send(conn, **Refused(error=error.to_wire()).to_map())
             return 1
     return 0

@@ -121,7 +121,7 @@ class ResultFetcher:
             self.events.add("guard", pid=about.pid, comm=about.comm, outcome="gave back", reason=why)
 
     def _report_failure(self, about: About, what: str, report: dict[str, Any]) -> None:
-        error = MigError.from_wire(report["error"]).lines() if report.get("error") else list(report["conflicts"])
+        error = [MigError.from_wire(report["error"]).one_line()] if report.get("error") else list(report["conflicts"])
         if self._reported.get(about.pid) != (text := "; ".join([what, *error])):
             self._reported[about.pid] = text
             self.events.add("guard", pid=about.pid, comm=about.comm, outcome="failed", reason=text)

@@ -317,7 +317,7 @@ class Supervisor:
             g.stalls.set(Cause.RESTART, error.message)
             if error.message != reported:
                 reported = error.message
-                await g.event("recover", "waits", reason="; ".join(filter(None, [reported, *error.reasons, error.hint])))
+                await g.event("recover", "waits", reason=error.one_line())
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, MAX_BACKOFF_S)
 

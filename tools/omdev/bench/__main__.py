@@ -130,7 +130,7 @@ def measure_moves(plan: dict[int, int], samples: list[Sample], failures: list[st
                             samples += lab.journey(nodes, program, mib, number)
                             samples.append(lab.repeated_move(nodes, program, mib, number))
                     except MigError as e:
-                        failures.append("; ".join(e.lines()))
+                        failures.append(e.one_line())
                         _say(failures[-1])
 
 
@@ -165,7 +165,7 @@ def measure_memory(quick: bool, failures: list[str]) -> tuple[list[memory.Link],
         try:
             return links, memory.slowdown(program, *(TRACKED_QUICK if quick else TRACKED))
         except MigError as e:
-            failures.append("; ".join(e.lines()))
+            failures.append(e.one_line())
             return links, []
 
 
@@ -175,7 +175,7 @@ def measure_spread(quick: bool, failures: list[str]) -> list[spread.Spread]:
     try:
         return [spread.measure(quick=quick) for _ in range(1 if quick else 3)]
     except MigError as e:
-        failures.append("; ".join(e.lines()))
+        failures.append(e.one_line())
         return []
 
 
@@ -186,7 +186,7 @@ def measure_files(quick: bool, failures: list[str]) -> files.Times:
         with lab.up() as nodes:
             return files.times(nodes, *(FILES_QUICK if quick else FILES))
     except MigError as e:
-        failures.append("; ".join(e.lines()))
+        failures.append(e.one_line())
         return {}
 
 
@@ -198,7 +198,7 @@ def measure_network(quick: bool, failures: list[str]) -> network.Seen:
         with lab.up("--cpus", str(len(os.sched_getaffinity(0)))) as nodes:
             return network.times(nodes, *(CONNECTIONS_QUICK if quick else CONNECTIONS))
     except MigError as e:
-        failures.append("; ".join(e.lines()))
+        failures.append(e.one_line())
         return {}
 
 
@@ -210,7 +210,7 @@ def measure_saving(quick: bool, failures: list[str]) -> Saved:
             program = target.build(scratch)
             return {mib: saving.times(nodes, program, mib, rounds) for mib, rounds in (SAVED_QUICK if quick else SAVED).items()}
     except MigError as e:
-        failures.append("; ".join(e.lines()))
+        failures.append(e.one_line())
         return {}
 
 
@@ -226,7 +226,7 @@ def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
         try:
             found.append(measure(quick))
         except MigError as e:
-            failures.append("; ".join(e.lines()))
+            failures.append(e.one_line())
             found.append({})
     return found
 
@@ -237,7 +237,7 @@ def _attempt(what: str, measure: Callable[[bool], R], quick: bool, failures: lis
     try:
         return measure(quick)
     except MigError as e:
-        failures.append("; ".join(e.lines()))
+        failures.append(e.one_line())
         return None
 
 

@@ -136,7 +136,7 @@ def main() -> int:
         print(json.dumps(_run(Path(program), nodes, int(mib), [int(n) for n in networks])))
         return 0
     except MigError as e:
-        print("; ".join(e.lines()), file=sys.stderr)
+        print(e.one_line(), file=sys.stderr)
         return e.exit_code
 
 

@@ -64,7 +64,7 @@ def over_gigabit(program: Path, plan: Sequence[tuple[str, int, int]], say: Calla
                     if kind == RANDOM:
                         out.append(Link(kind=LAZY, mib=mib, round=number, **lazy.measure(program, nodes, mib)))
                 except MigError as e:
-                    failures.append(f"{kind}, {mib} MiB over 1 Gbit/s: {'; '.join(e.lines())}")
+                    failures.append(f"{kind}, {mib} MiB over 1 Gbit/s: {e.one_line()}")
                     say(failures[-1])
     return out
 

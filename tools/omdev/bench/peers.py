@@ -170,7 +170,7 @@ def measure(program: Path, peer: str, mib: int, more: list[int]) -> dict[str, An
         diary, clock = (_criu if peer == CRIU else _runc)(program, mib, images, more)
         return {"felt": diary.longest(), "total": clock.total, "steps": clock.steps}
     except MigError as e:
-        return {"error": "; ".join(e.lines())}
+        return {"error": e.one_line()}
     finally:
         if peer == RUNC:
             subprocess.run(["runc", "--root", WORK / "runc", "delete", "--force", _NAME], capture_output=True)

@@ -58,7 +58,7 @@ def measure(nodes: labs.Lab, peer: Peer, program: Path, plan: dict[Shape, int], 
                     ours = guest.move(HERE_TO_N2, "n2", number)
                 found.append(Round(str(shape), ours.felt, theirs.felt, ours.prepare))
             except MigError as e:
-                failures.append(f"{shape}: {'; '.join(e.lines())}")
+                failures.append(f"{shape}: {e.one_line()}")
     return found
 
 
