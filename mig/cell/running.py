@@ -131,6 +131,8 @@ class RunningKeeper(DestinationKeeper):
             await self.tell_agent(notice)
         await self._report_skew(self.agent.wall_skew_ns)
         self._tasks.spawn(self._lease.watch())
+        if self.request.start is None:
+            self._tasks.spawn(self.tracers.on_resumed(self.guest))
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.on_root_name = self._rename

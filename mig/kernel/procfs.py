@@ -448,6 +448,11 @@ def maps(pid: int) -> list[Mapping]:
     return [parse_mapping(line) for line in os.fsdecode(_read_shared(pid, "maps")).split("\n") if line]
 
 
+def maps_name(pid: int, part: bytes) -> bool:
+    """Return whether ``pid`` has mapped a file whose path contains ``part``."""
+    return part in _read_shared(pid, "maps")
+
+
 def shared_maps(pid: int) -> list[Mapping]:
     """Return only the shared mappings of ``pid``, without parsing the others. Empty if it has exited."""
     try:

@@ -15,6 +15,30 @@ def test_a_look_at_the_mount_table_is_reported(lab: Any, script: str, warnings: 
     assert said.stderr.count("has read the mount table on n2") == warnings, said
 
 
+MPI = """
+import ctypes, os, time
+mpi = ctypes.CDLL("libmpi.so.40", os.RTLD_GLOBAL)
+assert mpi.MPI_T_init_thread(0, ctypes.byref(ctypes.c_int())) == 0  # reads the configuration
+open("ready", "x").close()
+while not os.path.exists("go"):
+    time.sleep(0.05)
+assert mpi.MPI_Init(None, None) == mpi.MPI_Finalize() == 0
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("then", "warnings"), [("true", 0), ("df /tmp", 1)])
+def test_open_mpi_is_recognized_if_it_moves_during_its_start(lab: Any, then: str, warnings: int) -> None:
+    script = f"""
+        cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT
+        HOME=$PWD sh -ec '/usr/bin/python3 -Sc "$0"; {then}' "$0" &
+        until [ -e ready ]; do sleep 0.05; done
+        migrate $! n2; touch go; wait $!
+    """
+    said = lab.run("n1", ["bash", "-ec", script, MPI], 1000, check=True)
+    assert said.stderr.count("has read the mount table on n2") == warnings, said
+
+
 def test_routes_and_mac_address_are_those_of_home(lab: Any) -> None:
     command = ["sh", "-c", "ip route; ip link | grep -o 'ether [^ ]*'; python3 -Sc 'import uuid; print(uuid.getnode())'"]
     said = lab.run("n1", ["mosrun", "-N", "n2", *command], 1000, check=True)

@@ -223,6 +223,11 @@ class CallWarnings:
         what = f"it has read the mount table on {self._node}, which does not list home's file systems"
         self._add(partial(MountTableReads, cgroup), f"{what}; if it needs their mount points, types or devices, {_AT_HOME}")
 
+    async def note_arrived(self, pids: list[int]) -> None:
+        """Note the processes that have been restored in this cell."""
+        for detector in [detector for detector, _ in self._detectors if isinstance(detector, MountTableReads)]:
+            await detector.add_arrived(pids)
+
     def watch_birth_times(self, cgroup: Path, *, has_older_home: bool) -> None:
         """Detect requests for a birth time if there are none, because FUSE lacks them before Linux 6.6, or home does not send them."""
         if has_older_home or [int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] < [6, 6]:

@@ -1,13 +1,16 @@
 """Detect that a guest reads its cell's mount table, in which one FUSE mount stands for all of home's file systems.
 
 Runtimes (the JVM, Go, .NET) read it in every run to find their cgroup's limits, and Open MPI to find huge pages. Their other opens tell
-them from a program that wants home's mounts.
+them from a program that wants home's mounts. Open MPI makes those long before, perhaps on another node, so its library counts too.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 from mig.cell.resources.local_calls import NOT_CRIU
@@ -39,6 +42,12 @@ def _reads() -> str:
     return f"(({_path('/proc/*')} && ({in_proc})) || {_path('/etc/mtab')} || {tools}) && {NOT_CRIU}"
 
 
+def _uses_open_mpi(pid: int) -> bool:
+    with contextlib.suppress(ProcessLookupError):
+        return procfs.maps_name(pid, b"/libopen-pal.so")
+    return False
+
+
 class MountTableReads:
     """The detector for the guest in ``cgroup``. The constructor raises like a :class:`Recorder`."""
 
@@ -51,6 +60,10 @@ class MountTableReads:
         except OSError:
             self._reads.close()
             raise
+
+    async def add_arrived(self, pids: Iterable[int]) -> None:
+        """Find the runtimes among processes whose earlier calls this detector has not seen."""
+        self._runtimes.update(await asyncio.to_thread(list, filter(_uses_open_mpi, pids)))  # a page fault may hold up the read
 
     def read(self) -> bool:
         """Return whether a process other than a runtime has read the table, or may have because records were lost."""

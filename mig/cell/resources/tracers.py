@@ -103,6 +103,10 @@ class Tracers:
         self.parent_exit.prepare(guest, request)
         self.cpu_clocks.timed.watch(guest.cell.restored)
 
+    async def on_resumed(self, guest: Guest) -> None:
+        """Examine the processes of a guest that has run before, without prolonging its pause."""
+        await self._calls.note_arrived(guest.pids())
+
     def add_own(self, pids: PidRange) -> None:
         """Note a new range from which the guest's children get their PIDs."""
         self._calls.add_own([pids])
