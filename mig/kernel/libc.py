@@ -67,6 +67,8 @@ PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP = 28, 1 << 2
 PR_SET_CHILD_SUBREAPER = 36
 PR_SET_NO_NEW_PRIVS = 38
 
+CAP_CHECKPOINT_RESTORE = 40
+
 CLOSE_RANGE_UNSHARE = 2
 CLOSE_RANGE_CLOEXEC = 4
 
@@ -90,6 +92,7 @@ NR_sched_getattr = 315
 NR_userfaultfd = 323
 NR_io_uring_setup = 425
 NR_io_uring_enter = 426
+NR_clone3 = 435
 NR_close_range = 436
 NR_pidfd_getfd = 438
 NR_process_madvise = 440
@@ -289,6 +292,21 @@ def _birth_time(result: bytes) -> int | None:
 def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:
     """kcmp(2): 0 when both are the same kernel object, else an order (1, 2) or 3 for "different"."""
     return _syscall("kcmp", NR_kcmp, pid1, pid2, type, idx1, idx2)
+
+
+def fork_with_pid(pid: int) -> int:
+    """Fork a child with the given PID, and return like fork(2). Needs ``CAP_CHECKPOINT_RESTORE``; ``EEXIST`` if the PID is in use.
+
+    The caller must have only one thread, because this skips all fork handlers.
+    """
+    set_tid = ctypes.c_int(pid)
+    args = (ctypes.c_uint64 * 10)(0, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, ctypes.addressof(set_tid), 1)
+    return _syscall("clone3", NR_clone3, ctypes.addressof(args), ctypes.sizeof(args))
+
+
+def is_capable(capability: int) -> bool:
+    """Return whether this process has ``capability`` in its effective set."""
+    return bool(procfs.status(os.getpid()).cap_effective >> capability & 1)
 
 
 def drop_capabilities() -> None:

@@ -280,7 +280,7 @@ class Recovered(TypedDict):
     """The reply to ``recover``: the process has become the job's deputy, or these are the requirements for such a process."""
 
     pid: int
-    """The PID that the deputy must have, or 0 for any. Normally the next process started on this node gets that PID."""
+    """The PID that the deputy must have, or 0 for any."""
     comm: str
     directory: str
     """The directory in which the job was started."""
@@ -301,6 +301,8 @@ class Recover(Message, op="recover", by="a tool", answered=(Recovered,)):
     """That process's descriptor for each entry of ``needs``."""
     force: bool = False
     """Whether to restart even if this machine has lost power since the checkpoint."""
+    sets_pid: bool = False
+    """Whether the caller can choose the PID of its child. Otherwise omdiscd makes the job's PID the next to be allocated."""
 
 
 class Dropped(TypedDict):

@@ -30,10 +30,8 @@ print(*db.execute("select n from t").fetchone())' > result 2>&1; : > done
 def test_a_checkpoint_is_no_second_connection_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
     """On a node that admits root's guests, the opens of a checkpoint look like the guest's."""
     lab = own_lab("--set", "auto=none", nodes=2)
-    jobs = []
-    for journal, cursor in ("delete", 1000), ("wal", 2000):  # far apart, so that both PIDs are free after the boot
-        lab.run(HOME, f"echo {cursor} > /proc/sys/kernel/ns_last_pid", check=True)
-        jobs.append(Script(lab, journal, JOB.format(journal=journal), "-N n2"))
+    lab.run(HOME, "echo 5000 > /proc/sys/kernel/ns_last_pid", check=True)  # above the PIDs that the boot takes
+    jobs = [Script(lab, journal, JOB.format(journal=journal), "-N n2") for journal in ("delete", "wal")]
     lab.admit_as_real(False)
     for job in jobs:
         job.at("a")

@@ -29,6 +29,9 @@ from mig.kernel.fullio import write_all
 from omtools.client import Client, Lost
 
 T = TypeVar("T")
+Placeholder = tuple[int, socket.socket]
+"""The PID of the child that becomes the job's deputy, and a socket at whose close it exits."""
+Fork = Callable[[Callable[[], int]], Placeholder]
 TRIES = 200
 """Attempts to fork with the job's PID, which a concurrent fork elsewhere may take first."""
 WAIT_S = 3600.0
@@ -86,12 +89,14 @@ def start(name: str, *, force: bool = False) -> Restarted:
     """
     with Client() as client:
         request = partial(client.call, "recover", wait=WAIT_S, checkpoint=name, force=force)
-        job = request()
+        sets_pid = libc.is_capable(libc.CAP_CHECKPOINT_RESTORE)
+        job = request(sets_pid=sets_pid)
         if job.get("runs"):
             print(f"{job['comm']} ({job['pid']}) resumes where it was started", file=sys.stderr)
             return Restarted(0, [])
         ends, pumps, terminal = _ends(job["needs"])
-        pid, placeholder = _fork_placeholder(request, int(job["pid"]), ends, terminal)
+        fork = partial(_fork_placeholder, ends, terminal)
+        pid, placeholder = (_fork_with_pid if sets_pid else _fork_until_pid)(fork, request, int(job["pid"]))
         if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
             signal.signal(signal.SIGINT, lambda *_: _cancel(placeholder))
         try:
@@ -117,15 +122,25 @@ def _cancel(placeholder: socket.socket) -> None:
         print("interrupted; waiting for the recovery to stop", file=sys.stderr)
 
 
-def _fork_placeholder(again: Callable[[], dict[str, Any]], wanted: int, ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
-    """Fork a placeholder process with PID ``wanted`` (0: any). Return its PID, and a socket at whose close it exits.
+def _fork_with_pid(fork: Fork, again: Callable[[], dict[str, Any]], wanted: int) -> Placeholder:
+    """Fork a placeholder with PID ``wanted`` if that is free (0: any), in one atomic step. That needs ``CAP_CHECKPOINT_RESTORE``."""
+    try:
+        return fork(partial(libc.fork_with_pid, wanted) if wanted else os.fork)
+    except FileExistsError:
+        return fork(os.fork)
+    except OSError:  # a seccomp filter may forbid clone3, and pid_max may be lower than it was
+        return _fork_until_pid(fork, again, int(again()["pid"]))
+
+
+def _fork_until_pid(fork: Fork, again: Callable[[], dict[str, Any]], wanted: int) -> Placeholder:
+    """Fork placeholders until one has PID ``wanted`` (0: any), which omdiscd has made the next to be allocated.
 
     ``again`` resets the next PID before each retry. The last attempt takes any PID: the wanted one may be in use as the ID of a process
     group or session.
     """
     tries = TRIES
     while True:
-        pid, link = _fork_once(ends, terminal)
+        pid, link = fork(os.fork)
         tries -= 1
         if wanted in (pid, 0) or not tries:
             return pid, link
@@ -134,13 +149,16 @@ def _fork_placeholder(again: Callable[[], dict[str, Any]], wanted: int, ends: di
         wanted = int(again()["pid"])  # 0 once another process has it
 
 
-def _fork_once(ends: dict[int, int], terminal: int) -> tuple[int, socket.socket]:
+def _fork_placeholder(ends: dict[int, int], terminal: int, fork: Callable[[], int]) -> Placeholder:
     """Fork a placeholder, and wait until it has set up the descriptors and the session that the deputy inherits."""
     name, (ours, theirs) = procfs.comm(os.getpid()), socket.socketpair()
     libc.set_name(process_names.PLACEHOLDER)  # inherited, so that omdiscd never takes the child for the job
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the deputy forwards those that are pending to the job
     try:
-        if not (pid := os.fork()):
+        pid = fork()
+        if os.geteuid():
+            libc.drop_capabilities()  # the one that omdiscd has lent us for this fork
+        if not pid:
             _run_placeholder(ends, terminal, theirs)
     finally:
         libc.set_name(name)

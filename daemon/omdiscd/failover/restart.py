@@ -20,7 +20,7 @@ from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
-from mig.kernel import pidfd, priority
+from mig.kernel import libc, pidfd, priority
 from mig.model import ProcessId
 from mig.tasks import Tasks
 from omdiscd.events import Events
@@ -35,6 +35,8 @@ SETTLED_S = 5.0
 """Seconds to wait after omdiscd starts, so that the nodes on which jobs can resume are known."""
 RETRIES = 3
 """How often a restart is repeated that was interrupted, for example by a restart of omdiscd or the death of a helper."""
+_MOSCTL = sys.executable, "-P", "-s", "-c", "from omtools.mosctl import main; raise SystemExit(main())"
+"""Imports nothing from the job's directory or the user's site-packages."""
 
 
 async def after_reboot(events: Events) -> None:
@@ -143,6 +145,18 @@ def output(kept: CheckpointDir, about: About, *, on_guard: bool) -> str:
     return path
 
 
+def _as_owner(about: About) -> list[str]:
+    """Return the prefix that runs a command as the job's user, with the capability to choose a child's PID.
+
+    The user cannot trace a process that has a capability, and mosctl drops it as soon as it has forked the job's process.
+    """
+    groups = f"--groups={','.join(map(str, about.groups))}" if about.groups else "--clear-groups"
+    command = ["setpriv", f"--reuid={about.uid}", f"--regid={about.gid}", groups]
+    if about.uid and libc.is_capable(libc.CAP_CHECKPOINT_RESTORE):
+        command += [f"--{kind}-caps=+cap_{libc.CAP_CHECKPOINT_RESTORE}" for kind in ("inh", "ambient")]
+    return command
+
+
 async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
     """Run ``mosctl recover`` for a job, and wait for it to exit."""
     what = f"{about.comm} ({about.pid})"
@@ -156,10 +170,9 @@ async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
     try:
         async with hung_mounts.watched(kept, show):
             file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
-        command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
         child = subprocess.Popen(  # it must outlive omdiscd, and asyncio kills a child whose transport is collected
-            ["/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *command], user=about.uid, group=about.gid,
-            extra_groups=about.groups, cwd=os.path.dirname(file), stdin=subprocess.PIPE, start_new_session=True,
+            [*_as_owner(about), "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *_MOSCTL, "recover", kept.name],
+            cwd=os.path.dirname(file), stdin=subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
         assert child.stdin is not None
         with contextlib.closing(child.stdin):  # the shell waits for EOF before it execs

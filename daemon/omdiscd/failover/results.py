@@ -128,7 +128,7 @@ class ResultFetcher:
 
     async def _run_helper(self, kept: CheckpointDir, *args: str) -> dict[str, Any]:
         command = [sys.executable, "-m", "mig.guard.fetch_results", "--kept", str(kept.directory), *args]
-        child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE)
+        child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, cwd="/")
         try:
             out, _ = await child.communicate()
         except asyncio.CancelledError:

@@ -56,7 +56,7 @@ async def _probe_criu() -> str:
     """Return CRIU's feature string. Unless it is cached, probe in a subprocess, which keeps CRIU's protobuf modules out of the daemon."""
     if known := features.known():
         return criu_features(known)
-    p = await asyncio.create_subprocess_exec(sys.executable, "-c", _ASK, stdout=asyncio.subprocess.PIPE)
+    p = await asyncio.create_subprocess_exec(sys.executable, "-c", _ASK, stdout=asyncio.subprocess.PIPE, cwd="/")
     try:
         out, _ = await p.communicate()
     except asyncio.CancelledError:

@@ -19,6 +19,7 @@ from mig.messages import control as c
 from mig.messages.orders import Alone, Locked, Moved, Revive, Save, Saved
 from mig.messages.watch import Failed
 from mig.model import ProcessFacts, ProcessId
+from mig.pids import registry
 from omdiscd.failover import restart
 from omdiscd.failover.guards import Guards, guarded
 from omdiscd.failover.results import ResultFetcher
@@ -29,8 +30,6 @@ from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import at_home
 from omdiscd.requests.control import Call, Handler
-
-LAST_PID = "/proc/sys/kernel/ns_last_pid"
 
 
 class CheckpointOperations:
@@ -47,6 +46,7 @@ class CheckpointOperations:
     ) -> None:
         self.jobs = jobs
         self.mover, self.spawner, self.guards, self.results, self.subject = mover, spawner, guards, results, subject
+        self._cursors: dict[str, int] = {}  # the PID cursor from before a recovery moved it, by checkpoint name
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers by op name."""
@@ -118,12 +118,11 @@ class CheckpointOperations:
             with contextlib.suppress(ProcessLookupError):
                 procfs.stat(about.pid)
                 return {"pid": 0, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}  # its PID is in use
-            try:
-                with open(LAST_PID, "w") as f:
-                    f.write(str(about.pid - 1))
-            except OSError as e:
-                raise MigError(f"no process can be started with PID {about.pid}: {LAST_PID}: {e.strerror}") from e
+            if not m.sets_pid:
+                self._cursors.setdefault(kept.name, _swap_cursor(about.pid - 1))
             return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}
+        if (cursor := self._cursors.pop(kept.name, None)) is not None:
+            _swap_cursor(cursor)  # or the job's helpers would take the PIDs after its own, which other checkpoints may have
         s = await self.subject(call, m.pid)
         if s.link is not None:
             raise BadInput(f"process {s.pid} ({s.comm}) cannot become the deputy of {about.comm} ({about.pid})")
@@ -215,6 +214,17 @@ class CheckpointOperations:
             state.note_over(g)
         await asyncio.to_thread(kept.forget)
         return {"dropped": kept.name}
+
+
+def _swap_cursor(pid: int) -> int:
+    """Make the kernel allocate the next free PID after ``pid``, and return the PID that it has allocated last."""
+    try:
+        with open(registry.open_cursor(), "rb", buffering=0) as cursor:
+            last = registry.read_cursor(cursor.fileno())
+            registry.write_cursor(cursor.fileno(), pid)
+    except OSError as e:
+        raise MigError(f"no process can be started with PID {pid + 1}: {registry.CURSOR}: {e.strerror}") from e
+    return last
 
 
 def _find_stopped(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
