@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent.move import held_memory
-from mig.kernel import cgroup, pidfd, procfs
+from mig.kernel import cgroup, fuse_abort, pidfd, procfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
@@ -53,6 +53,7 @@ def sweep() -> list[str]:
             removed.append(d.name)
         else:
             owned.add(paths.CELL_GROUP + d.name)
+            _unblock_killed_keeper(d)
     groups, journals = names_in(_root()), names_in(paths.JOURNAL)
     for group in (_root() / n for n in groups if n.startswith(paths.CELL_GROUP) and f"{n}.destination" not in owned):
         with contextlib.suppress(FileNotFoundError):
@@ -103,6 +104,18 @@ def _has_guest(d: Path) -> bool:
         return CellGroup(_root() / f"{paths.CELL_GROUP}{d.name.removesuffix('.destination')}").populated()
     except FileNotFoundError:
         return False
+
+
+def _unblock_killed_keeper(d: Path) -> None:
+    """Let the keeper of ``d`` exit if it was killed together with its relay, which would have aborted its mount (``watchdog.c``)."""
+    mid, _, side = d.name.rpartition(".")
+    if side != "destination" or (keeper := workdir.owner(d)) is None or procfs.state(keeper.pid) != "Z":
+        return
+    with contextlib.suppress(FileNotFoundError):  # first, so that the guest sees no I/O error
+        CellGroup(_root() / f"{paths.CELL_GROUP}{mid}").begin_to_kill()
+    with contextlib.suppress(ProcessLookupError):
+        if any(map(fuse_abort.abort_held, procfs.threads(keeper.pid)[1:])):
+            log.warning("the killed keeper of move %s was waiting for home's files; their mount is aborted", mid)
 
 
 def _drop(d: Path) -> None:

@@ -91,13 +91,18 @@ def _create(d: Path) -> Path:
     return d
 
 
-def has_dead_owner(d: Path) -> bool:
-    """Return whether the work directory ``d`` names the process that created it, and that has exited."""
+def owner(d: Path) -> ProcessId | None:
+    """Return the process that has created the work directory ``d``, if that names it."""
     try:
         pid, start, boot = (d / _OWNER).read_text().split()
+        return ProcessId(int(pid), int(start), boot)
     except (OSError, ValueError):
-        return False
-    return not pidfd.still(ProcessId(int(pid), int(start), boot))
+        return None
+
+
+def has_dead_owner(d: Path) -> bool:
+    """Return whether the work directory ``d`` names the process that created it, and that has exited."""
+    return (who := owner(d)) is not None and not pidfd.still(who)
 
 
 def is_ownerless(d: Path) -> bool:

@@ -21,7 +21,7 @@ from omtools.moslab import lab as labs
 
 from mig.errors import BadInput
 from mig.kernel import cgroup
-from tests.support.lab.helpers import GUESTS, PYTHON
+from tests.support.lab.helpers import GUESTS
 from tests.support.waiting import first
 
 MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
@@ -517,9 +517,10 @@ def test_nodes_have_their_own_uptime_and_a_boot_empties_tmp(own_lab: Any) -> Non
 
 
 @pytest.mark.thorough
-def test_a_node_loses_power_while_a_thread_waits_for_its_own_root(own_lab: Any) -> None:
+@pytest.mark.parametrize("role", ["guest", "keeper"])
+def test_a_node_loses_power_while_a_thread_waits_for_its_own_root(own_lab: Any, role: str) -> None:
     lab = own_lab(nodes=1)
-    pid = lab.spawn("n1", f"exec {PYTHON} {GUESTS}/stuck_in_fuse.py", 0)
+    pid = lab.spawn("n1", f"exec {sys.executable} {GUESTS}/stuck_in_fuse.py {role}", 0)
     lab.wait_for(lambda: lab.output("n1", pid) == "stuck\n", "the thread waits")
     lab.kill("n1")
     assert json.loads(lab.moslab("status", "--json", check=True).stdout)["nodes"][0]["state"] == "off"

@@ -7,6 +7,7 @@ import random
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from tests.guests.build import Guests
 from tests.support.faults.checkpointed_job import Expected, Surviving, expected
 from tests.support.faults.helpers import FATAL, end_standby, helpers, kill, kill_one
 from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
-from tests.support.lab.helpers import servant, where
+from tests.support.lab.helpers import GUESTS, servant, where
 from tests.support.waiting import PATIENCE
 
 __all__ = ["expected"]  # a fixture
@@ -446,3 +447,13 @@ def test_a_killed_cell_frees_no_lock_of_a_job_with_checkpoints(lab: LabUnderTest
         assert lab.alive(HOME, other)
         s.do("f.close()")
         lab.wait_for(lambda: not lab.alive(HOME, other), "the other has the lock")
+
+
+@pytest.mark.thorough
+def test_omdiscd_ends_a_killed_keeper_that_waits_for_its_own_mount(lab: LabUnderTest) -> None:
+    pid = lab.spawn("n1", f"exec {sys.executable} {GUESTS}/stuck_in_fuse.py keeper", 0)
+    lab.wait_for(lambda: lab.output("n1", pid) == "stuck\n", "the thread waits")
+    lab.signal("n1", pid, signal.SIGKILL)
+    lab.wait_for(lambda: not lab.path("n1", f"/proc/{pid}").exists(), "it exits")
+    lab.wait_for(lambda: not lab.path("n1", "/run/mig/work/1-2-3.destination").exists(), "its directory is removed")
+    lab.run("n1", "rmdir /tmp/stuck", 0, check=True)

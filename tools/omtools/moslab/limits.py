@@ -15,7 +15,7 @@ import os
 import re
 from pathlib import Path
 
-from mig.kernel import cgroup, mounts
+from mig.kernel import cgroup, fuse_abort, mounts
 from omtools.moslab.lab import Lab, Node
 
 PERIOD_US = 10_000
@@ -103,6 +103,7 @@ def _kill(group: cgroup.Cgroup) -> None:
 
 def _abort_mounts(tid: int) -> None:
     """Abort the homefs mounts of a thread. Its root may be one of them, so no path through that is used."""
+    fuse_abort.abort_held(tid)
     for minor in set(_HOMEFS.findall(Path(f"/proc/{tid}/mountinfo").read_bytes())):
         with open(mounts.open_in("fusectl", f"{int(minor)}/abort", os.O_WRONLY), "w") as abort:
             abort.write("1")
