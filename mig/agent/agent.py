@@ -70,7 +70,7 @@ class Agent:
     """The home agent of process ``pid``.  Each part gets the parts that are created before it, and callbacks for the rest."""
 
     def __init__(self, pid: int, node: NodeInfo, starter: socket.socket | None = None) -> None:
-        self.guest: HomeGuest = HomeGuest(pid, node, self._execute, lambda: self.checkpoints.exist, self._obey, starter)
+        self.guest: HomeGuest = HomeGuest(pid, node, self._execute, lambda: self.checkpoints.cover_host, self._obey, starter)
         g = self.guest
         self.keepers = Keepers(g, lambda k: self.moves.on_connect(k), self._on_keeper_message, self._on_keeper_closed, self._on_service)
         self.deputy = DeputyHandle(
@@ -97,7 +97,7 @@ class Agent:
         self.exit_report = ExitReport(g)
         self.checkpoints: Checkpoints = Checkpoints(g, self.keepers, self.resources, self.requests)
         self.moves: MoveCoordinator = MoveCoordinator(
-            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints.files, self.children, self.relatives
+            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints, self.children, self.relatives
         )
         self.supervisor: Supervisor = Supervisor(
             g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report, self.children

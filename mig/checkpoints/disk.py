@@ -9,6 +9,7 @@
         restarting      present from omdiscd's decision to recover the job until that has succeeded or is refused
         undo/           the undo log (:mod:`mig.homefs.undo`)
         accesses/, copies/   the job's inputs and temporary files (:mod:`mig.checkpoints.files`)
+        start/          the job's images from its start, until its first checkpoint (:mod:`mig.agent.recovery.job_start`)
         7/              a complete checkpoint; while it is being written, its name ends in ``.new``
             img/        CRIU's images
             memory/     memory that is not among them (:mod:`mig.memory.checkpoint_pages`); missing: they hold all of it
@@ -157,6 +158,11 @@ class CheckpointDir:
         """The directory of the undo log."""
         return self.directory / "undo"
 
+    @property
+    def start(self) -> Path:
+        """The directory of the images from the job's start."""
+        return self.directory / "start"
+
     def open(self, about: About) -> None:
         """Make the directory; what an earlier agent of this process left is removed."""
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -245,8 +251,8 @@ class CheckpointDir:
         return 0, why
 
     def images(self, number: int) -> Path:
-        """Return the directory with CRIU's images of the checkpoint ``number``."""
-        return self.directory / str(number) / "img"
+        """Return the directory with CRIU's images of the checkpoint ``number``; 0 is the job's start."""
+        return self.directory / str(number) / "img" if number else self.start
 
     def needed(self, count: int) -> int:
         """Return the oldest checkpoint to retain: the last ``count`` and the last durable one are needed.  0 if there is none."""

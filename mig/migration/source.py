@@ -131,6 +131,11 @@ class SourceBase(Freezer):
         assert self.work is not None
         return str(self.work / "img")
 
+    @property
+    def has_links(self) -> bool:
+        """Whether the images refer to temporary names of deleted files, which the first restore removes."""
+        return bool(self._links)
+
     async def choose_carrier(self, node: NodeInfo, members: Members, *, record_locks: bool) -> None:
         """Choose how memory is transferred. ``members`` returns the processes whose memory :class:`LazyMemory` may hide from CRIU."""
         able = await asyncio.to_thread(features.probe)

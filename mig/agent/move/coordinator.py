@@ -23,7 +23,7 @@ from mig.agent.move.exec_source import ExecSource
 from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
 from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
-from mig.agent.recovery.job_files import JobFiles
+from mig.agent.recovery.checkpoints import Checkpoints
 from mig.agent.resources.fileserver_link import WHO_KILLED
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.network_link import NetworkLink
@@ -61,10 +61,10 @@ class MoveCoordinator:
 
     def __init__(
         self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, network: NetworkLink,
-        requests: RequestBuilder, job_files: JobFiles, children: Children, relatives: Relatives,
+        requests: RequestBuilder, checkpoints: Checkpoints, children: Children, relatives: Relatives,
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
-        self._network, self._requests, self._job_files, self._children = network, requests, job_files, children
+        self._network, self._requests, self._checkpoints, self._children = network, requests, checkpoints, children
         self.order: MoveOrder | None = None
         """The move in progress, or the last one."""
         self.first_host: NodeInfo | None = None
@@ -130,7 +130,9 @@ class MoveCoordinator:
         what = f"{g.name} could not be moved to {to.name}"
         for attempt in range(TRIES):
             listener.expect(1, to.id, order.begin(g.new_move_id()))
-            ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand), None if attempt else g.inspection)
+            ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand))
+            if not attempt:  # a retry needs a new inspection, and cannot set the mark of checkpoint 0 again
+                ours = dataclasses.replace(ours, inspection=g.inspection, on_restored=self._checkpoints.save_start)
             request = partial(self._requests.build, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, g.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self.on_doubt)
@@ -138,6 +140,7 @@ class MoveCoordinator:
             g.set_facts(source.facts)
             if result.outcome is Outcome.ARRIVED:
                 break
+            self._checkpoints.drop_start()
             await source.settled(result.outcome)
             await source.close()
             if not pidfd.still(g.who) or procfs.state(g.pid) in (None, "Z"):
@@ -342,7 +345,7 @@ class MoveCoordinator:
 
     async def may_resume(self) -> bool:
         """Return whether a restarted guest's files are unchanged since its restart.  If they are not, it is restarted once more."""
-        if await self._job_files.are_unchanged(self._guest.show_hung_mount):
+        if await self._checkpoints.files.are_unchanged(self._guest.show_hung_mount):
             return True
         self._guest.post(CellLost("a file that it uses has changed while it waited for a node"))
         return False
@@ -404,6 +407,7 @@ class MoveCoordinator:
         elif self.order is not None:  # the new keeper's next reports are about that node
             self._set_host(self.order.to, self.order.boots)
         g.stalls.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
+        self._checkpoints.has_arrived = True
         g.post(Arrived(epoch, g.row.where, stored is not None))
         if stored:
             network.stored(epoch, stored)

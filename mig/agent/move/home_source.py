@@ -11,7 +11,7 @@ import dataclasses
 import os
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -66,6 +66,8 @@ class HomeContext:
     by_hand: bool = False
     inspection: tuple[float, procfs.Targets] | None = None
     """See :attr:`mig.agent.guest.HomeGuest.inspection`; None if that must be repeated."""
+    on_restored: Callable[[HomeSource], Awaitable[None]] | None = None
+    """Called while the restored copy is frozen, before the commit."""
 
 
 class HomeSource(SourceBase):
@@ -83,6 +85,8 @@ class HomeSource(SourceBase):
         self.old_groups: dict[int, Path] = {}
         self.captured = False
         self.seen: set[str] = set()
+        self.prefixes: dict[int, bytes] = {}
+        """The unread input that is sent with the images, by external."""
         self._closed: set[str] = set()  # pipes that seemed closed, and are therefore not proxied
         self._outside: dict[str, list[tuple[int, int]]] = {}
         self.converter: Helper | None = None
@@ -125,14 +129,16 @@ class HomeSource(SourceBase):
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
                 await self.home.resources.keep_names(self.names)
-                prefixes = self.home.resources.externals.peek_input()
-                self.home.resources.externals.skip(prefixes)
-                await self.ship(prefixes)
+                self.prefixes = self.home.resources.externals.peek_input()
+                self.home.resources.externals.skip(self.prefixes)
+                await self.ship(self.prefixes)
             case Step.RESTORE:
                 self.last_search.begin()
                 await self.dest.ready()
             case Step.FILL:
                 await self.fill()
+                if self.home.on_restored is not None:
+                    await self.home.on_restored(self)
             case Step.VERIFY:
                 self.verify()
             case _:

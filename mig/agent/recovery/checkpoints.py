@@ -13,6 +13,7 @@ import contextlib
 import dataclasses
 import logging
 import os
+import shutil
 import time
 from collections.abc import Awaitable, Callable
 from types import NoneType
@@ -25,6 +26,8 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Root
+from mig.agent.move.home_source import HomeSource
+from mig.agent.recovery import job_start
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.restarter import Restarter, RestartPoint
 from mig.agent.resources.home_request import RequestBuilder
@@ -68,6 +71,9 @@ class Checkpoints:
         self.number = 0
         """The number of the last checkpoint that was begun."""
         self.guarded: Guarded | None = None
+        self.has_arrived = False
+        """Whether the first move is committed. Until then its original may run on, and the images of the start are not the job."""
+        self._start: State | None = None
         self._flags: dict[str, Any] = {}  # as About.flags
         self._keep = 0
         self._root: About | None = None  # of the job's root, once that has exited
@@ -99,6 +105,30 @@ class Checkpoints:
     def _set_keep(self, count: int) -> None:
         self._keep = count
         self.kept.count = count or KEPT
+
+    async def save_start(self, source: HomeSource) -> None:
+        """Keep the images of a job's first move as checkpoint 0, if it has not run yet. A failure leaves it unprotected, but starts it."""
+        if not self.every or source.held is None or self._flags.get("replica") or not job_start.is_restorable(source):
+            return
+        try:
+            if await self._resources.shared_unlinked():
+                return
+            if not self._opened:
+                self.kept.open(self._about())
+                self._opened = True
+            await asyncio.to_thread(job_start.copy_images, source.img, self.kept.start)
+            await self._set_mark(job_start.NUMBER)
+            await self.files.mark(job_start.NUMBER)
+            state = job_start.describe(source)
+            state.files = await self.files.manifest()
+            self._start = state
+        except (MigError, OSError, EOFError) as e:  # the first checkpoint reports the cause, if it lasts
+            log.warning("its start cannot be saved: %s", explain_exception(e).one_line())
+
+    def drop_start(self) -> None:
+        """Delete checkpoint 0."""
+        self._start = None
+        shutil.rmtree(self.kept.start, ignore_errors=True)
 
     @property
     def is_busy(self) -> bool:
@@ -180,6 +210,7 @@ class Checkpoints:
     async def _recreate(self) -> None:
         """Recreate the job's directory after somebody has deleted it. The job can be restarted again from the next checkpoint on."""
         log.warning("%s no longer exists: the next checkpoint is a full one", self.kept.directory)
+        self._start = None
         self.kept.open(self._about())
         if used := self._resources.used:
             await self._resources.files.ask(f.NoteUse(file=used), f.UseNoted)
@@ -294,6 +325,7 @@ class Checkpoints:
 
     async def _prune(self) -> None:
         """Delete the checkpoints that are no longer needed, and the logs that only they used."""
+        self.drop_start()
         oldest = self.kept.needed(self.kept.count)
         held = self.kept.held
         self.kept.drop(n for n in self.kept.numbers() if n < oldest and n not in held)
@@ -326,6 +358,11 @@ class Checkpoints:
         except OSError:
             return True  # the restart will report the error
 
+    @property
+    def cover_host(self) -> bool:
+        """Whether the job can be restarted if its host is lost. Unlike :attr:`exist`, this counts checkpoint 0."""
+        return (self._start is not None and self.has_arrived) or self.exist
+
     def on_replicated(self) -> None:
         """Record that the guard has a checkpoint."""
         self._is_replicated = True
@@ -338,7 +375,7 @@ class Checkpoints:
         """
         async with self._one:
             pass  # a checkpoint in progress is now complete or aborted
-        point = await self.restarter.restart(self.kept, self.guarded if self._is_replicated else None)
+        point = await self.restarter.restart(self.kept, self.guarded if self._is_replicated else None, self._start)
         self._restarted_from = point.number
         return point
 
@@ -414,6 +451,7 @@ class Checkpoints:
     async def discard(self) -> None:
         """Delete the checkpoints and logs, because the guest now uses home's files directly, and its changes cannot be undone."""
         self._abort("the guest is at home")
+        self._start = None
         if self._opened:
             self._opened = False
             await self._resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
@@ -458,7 +496,7 @@ class Checkpoints:
     def on_exit(self, status: int | None) -> None:
         """Delete the checkpoints of a guest that has exited, or mark them as those of a failed job."""
         self._abort("the guest has ended")
-        self._is_replicated = False  # warnings go into a file only if no restart will roll it back
+        self._is_replicated, self._start = False, None  # warnings go into a file only if no restart will roll it back
         try:
             if self._are_kept_after(status):
                 self.kept.note(dataclasses.replace(self.kept.about(), failed=True, guarded={}))
@@ -474,6 +512,7 @@ class Checkpoints:
     def on_lost(self) -> None:
         """Keep the checkpoints of a lost guest for ``mosctl recover``, or remove its directory if there are none."""
         self._abort("the guest is lost")
+        self.drop_start()
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()
 

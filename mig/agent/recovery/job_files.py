@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 _NAMED = 10
 """The most files that one error names."""
 _TOO_LONG = "it has read a file whose path is longer than 4095 bytes"
+_START_AGAIN = "start it again; its changes to files were undone"
 
 
 class JobFiles:
@@ -152,7 +153,7 @@ class JobFiles:
         paths, guesses = [e.path for e in entries if e.use & USED and not e.is_guess], [e.path for e in entries if e.is_guess]
         gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
         gone += await asyncio.to_thread(lambda: self.removed)
-        self._introduced, self._untracked = state.files is not None, state.files is None
+        self._introduced, self._untracked = state.files is not None and number > 0, state.files is None
         return await self._track(number=number, paths=paths, guesses=guesses, removed=gone, began=int(self._kept.about().began * 1e9))
 
     @property
@@ -189,9 +190,10 @@ class JobFiles:
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
             hint = f"{'mount it again' if unmounted else 'put them back as they were'}, then: mosctl recover {kept.name}"
             hint += "" if verdict.fatal else f"; or resume with them as they are now: mosctl recover --force {kept.name}"
+            hint = hint if number else _START_AGAIN
             raise CannotMove("files that it uses are not as they were at its checkpoint", reasons=reasons[:_NAMED] + more, hint=hint)
         if unknown and not force:
-            hint = f"if nobody has changed its inputs since the checkpoint: mosctl recover --force {kept.name}"
+            hint = f"if nobody has changed its inputs since the checkpoint: mosctl recover --force {kept.name}" if number else _START_AGAIN
             raise CannotMove("its inputs cannot be compared with those at its checkpoint", reasons=unknown, hint=hint)
 
     def on_adopted(self) -> None:

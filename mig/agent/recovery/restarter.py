@@ -10,6 +10,7 @@ from typing import NamedTuple
 from mig import timeouts
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
+from mig.agent.recovery import job_start
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
 from mig.agent.resources.home_request import RequestBuilder
@@ -51,9 +52,9 @@ class Restarter:
         self._starts: dict[int, int] = {}
         self._keeper: StoredKeeper | None = None  # of the guest that is being restarted
 
-    async def restart(self, kept: CheckpointDir, guarded: Guarded | None) -> RestartPoint:
-        """Restart from one of ``kept``, or else from the guard's replica. Only :class:`CannotMove` is final."""
-        number, img, state = await self._find_last_good(kept, guarded)
+    async def restart(self, kept: CheckpointDir, guarded: Guarded | None, start: State | None) -> RestartPoint:
+        """Restart from one of ``kept``, or else from the guard's replica or the job's ``start``. Only :class:`CannotMove` is final."""
+        number, img, state = await self._find_last_good(kept, guarded, start)
         if not kept.undo.exists():
             raise CannotMove(f"{kept.undo}, the undo log of its files, is missing")
         if self._guest.life.is_stored and self._resources.files.has_exited and self._starts.get(number):
@@ -93,12 +94,15 @@ class Restarter:
         self._keeper = StoredKeeper(request, img, state, self._files.old)
         await self._keeper.wait_for(g.until(lambda life: life.epoch >= epoch))
 
-    async def _find_last_good(self, kept: CheckpointDir, guarded: Guarded | None) -> tuple[int, Path, State]:
+    async def _find_last_good(self, kept: CheckpointDir, guarded: Guarded | None, start: State | None) -> tuple[int, Path, State]:
         number, why = await asyncio.to_thread(kept.last_good)
         self._damaged += why
         if number:
             kept.drop(n for n in kept.numbers() if n > number)  # else pruning would keep the damaged ones in place of this one
             return number, kept.images(number), kept.state(number)
+        if start is not None and kept.start.exists():
+            kept.clear()
+            return job_start.NUMBER, kept.start, start
         if guarded is not None:
             try:
                 number = await asyncio.to_thread(fetch_checkpoint.fetch, kept, guarded)

@@ -17,7 +17,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.move.home_source import HomeContext
-from mig.agent.recovery import restart_source
+from mig.agent.recovery import job_start, restart_source
 from mig.agent.recovery.checkpoints import Checkpoints
 from mig.agent.recovery.guard_link import GuardLink
 from mig.agent.recovery.lease_server import RENEWED_S, LeaseServer
@@ -92,6 +92,9 @@ class Supervisor:
             self._requests.enable_checkpoints()
         if self._requests.is_checkpointed and not self._guest.life.epoch:
             self._checkpoints.files.track_from_start(has_run=not order.frozen)
+        if order.save_s and order.frozen and not self._guest.life.epoch:  # it can be restarted from its arrival on
+            self._children.on_checkpoint(job_start.NUMBER, [self._guest.pid], ())
+            self._require_lease()
         self._checkpoints.configure(order)
         if order.guarded and self._guard.by is None:
             self._guard.start(self._checkpoints.set_guard(Guarded.from_map(order.guarded)))
@@ -260,7 +263,10 @@ class Supervisor:
                 point = await self._store(fenced_at)
             self._signals.replay(self._checkpoints.signals_since_restart_point())
             self._children.on_restart(self._checkpoints.restart_point)
-            self._schedule_next()
+            if point.number == job_start.NUMBER:
+                self._due = 0.0
+            else:
+                self._schedule_next()
             g.stalls.clear(Cause.RESTART)
             g.set_host(g.node)
         except Exception as error:  # whatever it is, the deputy must not wait for ever
@@ -269,7 +275,7 @@ class Supervisor:
             g.post(lc.RestartFailed(f"{why}, and it cannot be restarted: {reasons}"))
             return
         g.post(lc.Restarted())
-        text = f"{why}; it resumes from its checkpoint of {time.time() - point.taken:.0f} s ago"
+        text = f"{why}; it resumes from its {'checkpoint' if point.number else 'start'} of {time.time() - point.taken:.0f} s ago"
         text += f", which came from its guard {point.guard}, because no local checkpoint was usable" if point.guard else ""
         text += "".join(f"; {what}" for what in dict.fromkeys(point.damaged))
         text += self._describe_old_files()
@@ -367,7 +373,8 @@ class Supervisor:
     def detect_shutdown(self, sig: int) -> bool:
         """Return whether a signal for the guest only means that this machine shuts down, and tell the life cycle if so."""
         g = self._guest
-        if sig in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) and not g.life.is_over and g.can_restart and systemd.stopping():
+        may_resume = not g.life.is_over and g.life.trusts_checkpoints
+        if sig in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) and may_resume and self._checkpoints.exist and systemd.stopping():
             g.post(lc.HomeShutsDown())
         return g.life.state is lc.State.SHUTTING_DOWN
 
