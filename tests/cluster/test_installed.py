@@ -129,6 +129,7 @@ def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
     assert missing() == "nothing is missing\n"
     assert run(mosctl, "setup").stdout.startswith("nothing was missing")
     assert "FAIL" not in run(mosctl, "doctor").stdout
+    assert run("env", "PYTHONHOME=/nowhere", mosctl, "--help").returncode == 0
 
     page = installed / "cockpit" / "openmosix"
     assert f'"{installed}/bin/python"' in (page / "interpreter.js").read_text()

@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from omtools.setup import isolation
 
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -50,7 +51,8 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
     for command in PROJECT["scripts"]:
         program = tree / "usr/bin" / command
         script = tree / "usr/libexec/mig/mosrun.py" if program.is_symlink() else program  # of one that is compiled
-        assert program.stat().st_mode & 0o777 == 0o755 and script.read_text().startswith("#!/usr/bin/python3\n")
+        options = " -Es" if command in isolation.COMMANDS else ""
+        assert program.stat().st_mode & 0o777 == 0o755 and script.read_text().startswith(f"#!/usr/bin/python3{options}\n")
     for page in (ROOT / "docs/man").glob("*.md"):
         assert list(tree.glob(f"usr/share/man/man?/{page.stem}.?.gz")), page.stem
     for f in ("bash-completion/completions/mosctl", "fish/vendor_completions.d/mosctl.fish", "zsh/vendor-completions/_mig"):

@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 from omdiscd.service import SLEEP_UNIT, UNIT
-from omtools.setup import debian, helpers, starter
+from omtools.setup import debian, helpers, isolation, starter
 from omtools.web import install
 
 from mig.config_file import commented
@@ -35,6 +35,7 @@ def lay(source: Path, root: Path, version: str) -> None:
         _write(root / "usr/bin" / name, debian.SCRIPT.format(module=module, function=function), 0o755)
     _helpers(root / "usr/libexec/mig")
     starter.put(root / "usr/bin", root / "usr/libexec/mig")
+    isolation.isolate(root / "usr/bin", root / "usr/libexec/mig", b"-Es")  # nor the user's site-packages
     _share(source, root / "usr/share", version)
     install.write(root / "usr/share/cockpit" / install.NAME, Path("/usr/bin/python3"))
     _units(root / "usr/lib/systemd/system")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from omtools.setup import cockpit, criu, debian, helpers, starter
+from omtools.setup import cockpit, criu, debian, helpers, isolation, starter
 from omtools.setup.base import reported
 
 from omdev.setup import condor, emulator, packages, python_env, unpacked
@@ -24,6 +24,7 @@ def bring(more: list[str]) -> None:
         unpacked.fetch(more)
         installed.result()
     starter.put(PLACE.python.parent, PLACE.libexec)
+    isolation.isolate(PLACE.python.parent, PLACE.libexec)
     criu.install(PLACE)
     if "thorough" in more:
         cockpit.fetch(PLACE.libexec)

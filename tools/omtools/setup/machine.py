@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mig import binaries as binaries
 from mig import installation, paths
-from omtools.setup import criu, criu_origin, debian, helpers, starter
+from omtools.setup import criu, criu_origin, debian, helpers, isolation, starter
 from omtools.setup.base import Installation, SetupError, say
 from omtools.web import install as page
 
@@ -48,6 +48,7 @@ def bring(place: Installation) -> None:
         debian.install(_packages(stale))
         helpers.build(place.libexec)
         starter.put(paths.prefix() / "bin", place.libexec)
+        isolation.isolate_installed(place.python, paths.prefix() / "bin", place.libexec)
     if _lacks_page(place):
         say(f"installing the page for Cockpit in {page.local_directory()}")
         page.write(page.local_directory(), place.python)
