@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-import os
 import shutil
 import time
 from collections.abc import Awaitable, Callable
@@ -20,14 +19,13 @@ from types import NoneType
 from typing import Any
 
 from mig import timeouts
-from mig.agent.cgroups import Placement
 from mig.agent.clocks import resumed
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Root
 from mig.agent.move.home_source import HomeSource
-from mig.agent.recovery import job_start
+from mig.agent.recovery import job_description, job_start
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.restarter import Restarter, RestartPoint
 from mig.agent.resources.home_request import RequestBuilder
@@ -40,10 +38,10 @@ from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard.state import Guarded
 from mig.homefs.locks.killed_cell import describe_freed_locks
-from mig.kernel import clocks, procfs
+from mig.kernel import clocks
 from mig.messages import departure, home, orders
 from mig.messages import file_server as f
-from mig.model import ProcessFacts, ProcessId, SaveResult
+from mig.model import SaveResult
 from mig.os_errors import explain_exception, failure
 from mig.sandbox.view import View
 from mig.tasks import wait_for
@@ -229,12 +227,11 @@ class Checkpoints:
         self.guarded = None
 
     def _about(self) -> About:
-        about = _about(self._guest.who, self._guest.facts, self.every)
+        about = job_description.read(self._guest.who, self._guest.facts, self.every)
         if self._root is not None:
             about.command, about.directory, about.began = self._root.command, self._root.directory, self._root.began
         about.guarded = self.guarded.to_map() if self.guarded else {}
         about.keep, about.flags, about.strict = self._keep, self._flags, self.strict
-        about.placement, about.agent = Placement.of(about.pid).to_map(), _own_identity()
         return about
 
     async def _wait_for_dump(self, arrival: CheckpointReceiver, what: str) -> None:
@@ -411,11 +408,10 @@ class Checkpoints:
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
         state.warnings += findings.add_warnings(old, self.files.doubts)
         self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
-        about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot
+        job_description.assign(about, g.who)
         self.every, self._opened = about.every, True
         self._set_keep(about.keep)
         self._flags, self.strict = about.flags, about.strict
-        about.placement, about.agent = Placement.of(about.pid).to_map(), _own_identity()
         self.number = self._restarted_from = self.kept.adopt(old, number, about)
         self.files.on_adopted()
         self._resources.set_root(about.root)
@@ -515,16 +511,3 @@ class Checkpoints:
         self.drop_start()
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()
-
-
-def _own_identity() -> list[int]:
-    return [os.getpid(), procfs.stat(os.getpid()).start]
-
-
-def _about(who: ProcessId, facts: ProcessFacts, every: float) -> About:
-    with open(f"/proc/{who.pid}/cmdline", "rb") as file:
-        command = [os.fsdecode(w) for w in file.read().rstrip(b"\0").split(b"\0")]
-    directory = os.readlink(f"/proc/{who.pid}/cwd")
-    s = procfs.status(who.pid)
-    began = time.time() - facts.age_s
-    return About(who.pid, who.start, who.boot, facts.comm, s.uids[0], s.gids[0], list(s.groups), command, directory, began, every)
