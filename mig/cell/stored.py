@@ -171,6 +171,8 @@ class StoredSource:
                 for s in self.stored.settings or ():
                     if s.get("rings"):
                         io_uring.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
+                    if s.get("keys") or s.get("keyed"):
+                        self.dest.check_protection_keys()
             case Step.SHIP:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)

@@ -118,11 +118,11 @@ class _Hider:
         return out
 
     def recheck(self, sealed: list[int]) -> list[int]:
-        """Return the processes that were dumped with outdated flags. ``sealed`` are those whose seals were saved."""
+        """Return the processes that were dumped with outdated flags. ``sealed`` are those whose seals and keys were saved."""
         changed = []
         for p, areas in self._dumped.items():
             with contextlib.suppress(ProcessLookupError):  # after a checkpoint it runs again
-                changed += [p] * hide_memory.has_other_flags(p, areas, is_sealed=p in sealed)
+                changed += [p] * hide_memory.has_other_flags(p, areas, is_saved=p in sealed)
         return changed
 
     def disguise(self, tree: list[int]) -> None:

@@ -36,6 +36,7 @@ SEALED, ON_FAULT = "sl", "lf"
 _ESSENTIAL = frozenset(("wf", "dc", "dp", "dd", "lo", "gd", "mw", SEALED, ON_FAULT))
 """The VmFlags that are more than advice: those of fork, core dumps, locks, stacks, write permission and seals."""
 _ENTRIES = re.compile(r"^([0-9a-f]+-.*)\n((?:[A-Z].*\n)*)", re.M)
+_KEY = re.compile(r"ProtectionKey: +([1-9]\d*)")
 _ADDRESS_SPACE = 1 << 47
 _WHOLE = 64 << 20
 _UNUSED_MAJOR = 0xFFF
@@ -48,6 +49,13 @@ class Area(NamedTuple):
     line: str
     flags: str
     size: int = 0
+    key: int = 0
+    """The protection key that the process has assigned. The one that the kernel takes for execute-only memory does not count."""
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the process has sealed the area or given it a protection key, which only smaps shows and CRIU does not save."""
+        return bool(self.key) or (SEALED in self.flags.split() and not self.mapping.path.startswith("[v"))  # the kernel seals its vDSO
 
     @property
     def hidden(self) -> bool:
@@ -66,7 +74,9 @@ def parse_smaps(text: str) -> list[Area]:
     for head, rest in _ENTRIES.findall(text):
         at = rest.find("VmFlags:")
         flags = rest[at : rest.find("\n", at)] if at >= 0 else "VmFlags: lo"
-        out.append(Area(parse_mapping(head), head, flags, _kib(rest, "Rss:") + _kib(rest, "Swap:") << 10))
+        mapping, keyed = parse_mapping(head), _KEY.search(rest)
+        key = int(keyed[1]) if keyed and not mapping.perms.startswith("--x") else 0
+        out.append(Area(mapping, head, flags, _kib(rest, "Rss:") + _kib(rest, "Swap:") << 10, key))
     return out
 
 
@@ -88,17 +98,17 @@ def _read_smaps(pid: int) -> str:
 
 
 def survey(pids: Iterable[int]) -> tuple[int, set[int]]:
-    """Return the number of bytes of these processes that could be hidden, and the PIDs with sealed memory. Exited ones are skipped."""
-    total, sealed = 0, set()
+    """Return the number of bytes of these processes that could be hidden, and the PIDs with a seal or protection key."""
+    total, restricted = 0, set()
     for pid in pids:
         try:
             for a in read_areas(pid):
                 total += a.size if a.hidden else 0
-                if SEALED in a.flags.split():
-                    sealed.add(pid)
+                if a.is_restricted:
+                    restricted.add(pid)
         except ProcessLookupError:
             continue
-    return total, sealed
+    return total, restricted
 
 
 def refresh(before: list[Area], maps: str) -> list[Area] | None:
@@ -123,19 +133,19 @@ def refresh(before: list[Area], maps: str) -> list[Area] | None:
     return out
 
 
-def has_other_flags(pid: int, dumped: list[Area], *, is_sealed: bool) -> bool:
+def has_other_flags(pid: int, dumped: list[Area], *, is_saved: bool) -> bool:
     """Return whether a mapping of the process now has other essential flags than it was dumped with. Slow for much memory.
 
     ``maps`` does not show madvise, mlock or mseal, nor a new mapping in the place of a similar one, so :func:`refresh` misses them.
-    ``is_sealed`` says whether the dump includes the process's seals. Raises ``ProcessLookupError``.
+    ``is_saved`` says whether the dump includes the process's seals and protection keys. Raises ``ProcessLookupError``.
     """
     were = {a.line: a.flags for a in dumped}
     text = _read_smaps(pid)
-    for a in parse_smaps(text) if dumped or f" {SEALED} " in text else ():
+    for a in parse_smaps(text) if dumped or f" {SEALED} " in text or _KEY.search(text) else ():
         flags = set(a.flags.split())
         if _ESSENTIAL & (flags ^ set(were.get(a.line, a.flags).split())):
             return True
-        if SEALED in flags and not is_sealed and not a.mapping.path.startswith("[v"):  # the kernel seals its vDSO itself
+        if a.is_restricted and not is_saved:
             return True
     return False
 

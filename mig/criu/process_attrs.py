@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import losses
-from mig.criu import hide_memory, images, io_uring, layout
+from mig.criu import hide_memory, images, io_uring, layout, pkeys
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import InjectedError, Tracee
 from mig.model import Mapped
@@ -36,6 +36,7 @@ _SPECULATION = {
 """By /proc/PID/status line: the prctl speculation feature, and the request (PR_SPEC_DISABLE, PR_SPEC_FORCE_DISABLE) behind each value."""
 _OF_THE_KERNEL = ("[vdso]", "[vvar]", "[vvar_vclock]", "[vsyscall]")
 _NONE = "0 kB"
+_KEYS = "memory protection key"
 _LATER = 0
 """A pseudo TID for the attributes of threads that are created later."""
 
@@ -57,6 +58,9 @@ class Setting(Mapped):
     speculation: list[int] = field(default_factory=list)  # what prctl(2) was told to switch off, and how: which, how, …
     on_fault: list[int] = field(default_factory=list)  # memory whose pages are locked when they are touched (mlock2(2)): start, end, …
     sealed: list[int] = field(default_factory=list)  # memory that may not be changed any more (mseal(2)), likewise
+    keys: list[int] = field(default_factory=list)  # protection keys that its threads have rights for (mig.criu.pkeys)
+    keyed: list[int] = field(default_factory=list)  # memory with a protection key: start, end, protection, key, …
+    pkru: int = 0  # the main thread's rights, if there are keys
     rings: list[int] = field(default_factory=list)  # its io_uring (mig.criu.io_uring.Ring): one after the other
     ring_places: list[int] = field(default_factory=list)  # where the kernel had their counters
     start: int = 0  # of the process, in ticks as it sees it itself; 0: an older version does not tell
@@ -68,7 +72,12 @@ class Setting(Mapped):
     @property
     def inner(self) -> bool:
         """Whether some attribute can only be set by the process itself."""
-        return bool(self.personality or self.merges or self.speculation or self.on_fault or self.sealed or self.rings)
+        return bool(self.personality or self.merges or self.speculation or self.on_fault or self.sealed or self.rings or self.has_keys)
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the process has allocated memory protection keys."""
+        return bool(self.keys or self.keyed)
 
 
 _USUAL = vars(Setting(0))
@@ -96,7 +105,7 @@ class Settings:
     def read(self, pids: Iterable[int], sealed: Collection[int] = (), ringed: Collection[int] = (), *, at_home: bool) -> list[Setting]:
         """Return the non-default attributes of the frozen processes ``pids``, for sending with the images.
 
-        ``sealed`` and ``ringed`` name the processes with sealed memory, which is slow to detect, and those with an io_uring.
+        ``sealed`` and ``ringed`` name the processes with seals or protection keys, which are slow to detect, and those with an io_uring.
         """
         ordinary = libc.sched_getattr(0).sched_runtime
         everywhere = set(range(os.cpu_count() or 1))
@@ -177,8 +186,8 @@ class Settings:
         except OSError as e:
             log.warning("not all settings can be made: %s", e)
             for s in self.came or []:
-                if s.rings and all(s is not other for other, _ in caught):
-                    _report_lost_ring(s, e)
+                if (s.rings or s.has_keys) and all(s is not other for other, _ in caught):
+                    _report_loss(s, "io_uring" if s.rings else _KEYS, e)
         finally:
             thaw()
         for s, t in caught:
@@ -186,7 +195,12 @@ class Settings:
                 if s.rings and t.tid in leaders:
                     io_uring.make(t, io_uring.unpacked(s.rings))  # before a thread runs that may use them
             except OSError as e:
-                _report_lost_ring(s, e)
+                _report_loss(s, "io_uring", e)
+            try:
+                if s.has_keys and t.tid in leaders:
+                    pkeys.restore(t, s.keys, s.pkru, s.keyed)  # before its memory is sealed
+            except OSError as e:
+                _report_loss(s, _KEYS, e)
         for s, t in caught:
             try:
                 _inject(t, s)
@@ -215,6 +229,18 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
     return all_of_them
 
 
+def add_keys(img_dir: str, settings: Iterable[Setting], pids: Iterable[int]) -> None:
+    """Add what the images tell of protection keys to ``settings``, which have an entry for each of the frozen processes ``pids``."""
+    allocated = pkeys.allocated(img_dir)
+    here = {procfs.inner(pid): pid for pid in pids} if allocated else {}
+    for s in settings:
+        s.keys = sorted(allocated.get(s.tid, ()))
+        if s.keys and not s.keyed:  # it may have started since the survey
+            s.keyed = pkeys.mappings(hide_memory.read_areas(here[s.tid]))
+        if s.has_keys:
+            s.pkru = pkeys.pkru_of(img_dir, s.tid)
+
+
 def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
     """Clear MAP_LOCKED in the images for lock-on-fault memory, which CRIU would otherwise populate completely."""
     for s in settings:
@@ -228,8 +254,8 @@ def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
             images.write_entries(path, magic, [mm])
 
 
-def _report_lost_ring(s: Setting, e: OSError) -> None:
-    losses.report(f"process {s.tid} lost its io_uring in a move ({e.strerror or e}), and runs on without it")
+def _report_loss(s: Setting, what: str, e: OSError) -> None:
+    losses.report(f"process {s.tid} lost its {what} in a move ({e.strerror or e}), and runs on without it")
 
 
 def _pairs(flat: list[int]) -> Iterator[tuple[int, int]]:
@@ -255,7 +281,8 @@ def _thread(pid: int, tid: int, status: procfs.Status, ordinary: int) -> Setting
 
 
 def _memory(pid: int, s: Setting) -> None:
-    for a in hide_memory.read_areas(pid):
+    s.keyed = pkeys.mappings(areas := hide_memory.read_areas(pid))
+    for a in areas:
         flags, where = a.flags.split(), (a.mapping.start, a.mapping.end)
         s.on_fault += where if hide_memory.ON_FAULT in flags else ()
         s.sealed += where if hide_memory.SEALED in flags and a.mapping.path not in _OF_THE_KERNEL else ()

@@ -141,7 +141,7 @@ class Recheck(Message, op="recheck", by="the source", answered=(Rechecked, Faile
     """After the dump, verify the flags of the mappings, which were read before the freeze."""
 
     sealed: list[int]
-    """The processes whose sealed mappings the source has saved."""
+    """The processes whose seals and protection keys the source has saved."""
 
 
 @record(frozen=True, kw_only=True)

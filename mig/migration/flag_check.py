@@ -16,7 +16,7 @@ async def begin(dumper: Dumper | None, saved: Iterable[Setting]) -> None:
     """Start the check. ``saved`` are the process attributes that go with the images."""
     if dumper is not None:
         with contextlib.suppress(ConnectionError):  # the images are complete without the helper
-            await dumper.begin_recheck([s.tid for s in saved if s.sealed])
+            await dumper.begin_recheck([s.tid for s in saved if s.sealed or s.keyed])
 
 
 async def finish(dumper: Dumper | None) -> str:

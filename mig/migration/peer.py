@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol, TypeVar
 
 from mig import timeouts, wire
+from mig.cpu.features import Abilities
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
@@ -54,11 +55,13 @@ MAX_FILES = 200_000
 _CONNECTIONS = 32
 """Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
-RESTORES = 6
+RESTORES = 7
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
 
 Versions that advertise no level are below all of these.
 """
+PKEYS = 7
+"""The lowest :data:`RESTORES` level that restores memory protection keys (:mod:`mig.criu.pkeys`)."""
 SANDBOXES = 6
 """The lowest :data:`RESTORES` level that supports a guest with a view or a user namespace (:mod:`mig.sandbox`)."""
 NOTICES = 6
@@ -250,6 +253,17 @@ class Destination:
         else:
             return
         raise CannotMove(f"{self.node.name} runs an older version, which cannot {what}", hint="update it, or take another node")
+
+    def check_protection_keys(self) -> None:
+        """Raise :class:`CannotMove` if the destination cannot restore a process that has memory protection keys."""
+        cpu = Abilities.from_text(self.node.can)
+        if self.restores < PKEYS:
+            why = "runs an older version, which cannot restore"
+        elif cpu is not None and "pku" not in cpu.features:
+            why = "has a CPU or kernel without"
+        else:
+            return
+        raise CannotMove(f"{self.node.name} {why} memory protection keys, which the process uses", hint="take another node")
 
     def verify(self) -> None:
         """Raise :class:`PeerError` if the destination has already closed the connection."""

@@ -88,6 +88,7 @@ class SourceBase(Freezer):
         """The process attributes that the guest arrived with on this node."""
         self.at_home = True
         self._advances = 0
+        self._is_restored_there = False  # not for a checkpoint, or a guest that is only stored
         self.sealed: set[int] = set()
         self.forgotten: list[Setting] = []
         """The process attributes that CRIU does not save, read during the dump."""
@@ -156,6 +157,7 @@ class SourceBase(Freezer):
         if what := await backlog.lasting(self.pid, self.members):
             hint = "move it when that connection has been accepted"
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved now", reasons=[f"it has {what}"], hint=hint)
+        self._is_restored_there = not request.get("store")
         self.sandbox.begin(self.facts, self.pid, in_cell=cell_init is not None)
         memory = await self.carrier.prepare()
         used = [(self.sandbox.name(path), pieces) for path, pieces in used]
@@ -300,6 +302,9 @@ class SourceBase(Freezer):
         self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
+        process_attrs.add_keys(self.img, self.forgotten, self.targets)
+        if self._is_restored_there and any(s.has_keys for s in self.forgotten):
+            self.dest.check_protection_keys()
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 

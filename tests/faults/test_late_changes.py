@@ -83,6 +83,15 @@ def test_a_seal_is_kept(faults: Faults, guest: Servant, mode: str) -> None:
 
 
 @pytest.mark.thorough
+def test_a_protection_key_is_kept(faults: Faults, guest: Servant) -> None:
+    """The key has the initial rights, so only its mapping reveals it. On a CPU without keys, the calls fail before and after."""
+    protect = "libc.pkey_mprotect(V(at + SIZE), L(4096), 0, key)"
+    moved = migrate_during(faults, guest, f"key = max(1, libc.pkey_alloc(0, 1)); was = {protect}")
+    assert moved.returncode == 0, moved
+    assert guest.ask(f"{protect} == was")
+
+
+@pytest.mark.thorough
 def test_a_move_from_a_host_fails_with_outdated_flags(faults: Faults, guest: Servant) -> None:
     guest.move("n3")
     moved = migrate_during(faults, guest, "wipe_on_fork()", source="n3")

@@ -262,3 +262,12 @@ def test_an_old_home_loses_no_data_unnoticed(old_home):
         assert "a closed connection to 127.0.0.1 whose data has not all arrived" in refusal(old, guest, "n3")
         assert peer.ask("len(l.accept()[0].makefile('rb').read())") == guest.ask("size")
         guest.move("n3")
+
+
+def test_an_old_host_gets_no_process_with_a_protection_key(old):
+    install(old, ROOT, paths.libexec(), __version__, only=HOME)
+    code = "import ctypes, time; print(ctypes.CDLL(None).pkey_alloc(0, 0), flush=True); time.sleep(1000)"
+    pid = old.spawn(HOME, ["python3", "-Sc", code], 1000)
+    assert old.wait_for(lambda: old.output(HOME, pid), "it has asked for a key") == "1\n", "this test needs a CPU with protection keys"
+    refused = old.run(HOME, ["migrate", str(pid), "n2"])
+    assert refused.returncode == 3 and "cannot restore memory protection keys" in refused.stderr and old.alive(HOME, pid)

@@ -300,6 +300,37 @@ def sealed() -> Stops:
         raise AssertionError("it can be unmapped")
 
 
+def key_of(address: int) -> int:
+    """The protection key of the area at an address."""
+    with open("/proc/self/smaps") as f:
+        found = re.findall(r"^([0-9a-f]+)-([0-9a-f]+) .*?^ProtectionKey: +(\d+)", f.read(), re.M | re.S)
+    return next(int(key) for start, end, key in found if int(start, 16) <= address < int(end, 16))
+
+
+@moves("memory protection keys (pkeys(7)), as V8 uses them")
+def protection_keys() -> Stops:
+    no_access, no_write, size = 1, 2, 2 << 20
+    rights = no_write, no_write | no_access, no_write, 0
+    try:
+        keys = [call("pkey_alloc", 0, r) for r in rights]
+    except OSError:
+        with open("/proc/cpuinfo") as f:
+            same("ospke" in f.read().split(), False)
+        keys = []
+    areas = [(area(length), length, keys[i]) for i, length in ((0, size), (3, size), (3, PAGE)) if keys]  # two keys have no memory yet
+    for address, length, key in areas:
+        ctypes.memset(address, key, length)
+        call("pkey_mprotect", ctypes.c_void_p(address), ctypes.c_size_t(length), READ | WRITE, key)
+    while True:
+        yield
+        same([call("pkey_get", key) for key in keys], list(rights[: len(keys)]))
+        for address, length, key in areas:
+            same((key_of(address), seen(address)[0], ctypes.string_at(address + length - 1, 1)), (key, "rw-p", bytes([key])))
+        for key in keys:
+            call("pkey_mprotect", ctypes.c_void_p(address := area(PAGE)), ctypes.c_size_t(PAGE), READ, key)
+            call("munmap", ctypes.c_void_p(address), ctypes.c_size_t(PAGE))
+
+
 @refused("secret memory (memfd_secret(2))", "secret-memory")
 def secret() -> Stops:
     fd = syscall(447, 0)
