@@ -32,7 +32,7 @@ from mig.cpu import features
 from mig.cpu.features import Abilities
 from mig.cpu.programs import FeatureTracker, together
 from mig.criu import file_offsets as criu_offsets
-from mig.criu import images, io_uring, layout, opened_paths, pipe_data, warmup
+from mig.criu import images, io_uring, large_areas, layout, opened_paths, pipe_data, warmup
 from mig.criu.file_offsets import Mark
 from mig.criu.process_attrs import Settings
 from mig.criu.validate import objections
@@ -174,6 +174,7 @@ class DestinationKeeper(PreparingKeeper):
         self.settings = Settings.from_wire(head.settings)
         if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
             images.no_huge_pages(self.work / "img")
+        large_areas.adjust(img)
         locks = await self._home_locks()
         alternatives = self.proxies.settle(rest, await self._busy_outputs())
         if self._internal is not None:

@@ -54,6 +54,7 @@ def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDi
         threads=status.threads,
         tracer=0 if guest and status.tracer == os.getpid() else status.tracer,  # a keeper detaches before a dump
         kernel_thread=st.is_kernel_thread,
+        address_space=0 if at_exec else int(status.fields.get("VmSize", "0").split()[0]) << 10,
     )
     if st.is_kernel_thread or st.state in "ZX" or pid == 1:
         return base

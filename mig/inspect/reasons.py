@@ -67,6 +67,7 @@ def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
         yield from terminals.controlling(scene, m)
         yield from ipc.objects(scene, m)
         yield from files.of_process(scene, m)
+        yield from memory.of_process(m)
         for f in m.files:
             yield from files.deleted(m, f)
             yield from of_descriptor(scene, m, f)

@@ -97,6 +97,7 @@ class Member:
     kernel_thread: bool = False
     hidden: bool = False  # we may not look into it: what follows is unknown
     bits: int = 64
+    address_space: int = 0  # bytes that it has mapped or reserved
     role: str = ""  # one of our own processes: omdiscd, agent, keeper, criu, moslab, deputy
     shut_in: str = ""  # its sandbox: "Landlock", or "seccomp" if the filter would kill a deputy
     shares_directory_with: str = ""  # "comm (pid)" of its parent, if what one does by chdir(2) moves both (CLONE_FS)

@@ -1,4 +1,4 @@
-"""Guard pages and damaged pages are what they were, wherever the program runs."""
+"""Guard pages, damaged pages and huge reservations are what they were, wherever the program runs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from mig import paths
+from tests.support.lab.helpers import servant
 from tests.support.lab.memory import arrived, move, programs
 from tests.support.waiting import some
 
@@ -66,3 +67,26 @@ def test_one_that_always_runs_into_faults(lab: Any, programs: str, of: str, roun
         assert "BAD" not in lab.output("n1", pid)
     looked(lab, pid)
     lab.signal("n1", pid, signal.SIGKILL)
+
+
+RESERVE = """
+libc, V, L, TIB = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_long, 1 << 40
+libc.mmap.restype, libc.mmap.argtypes = V, [V, L, L, L, L, L]
+PRIVATE, RW, NORESERVE = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, mmap.PROT_READ | mmap.PROT_WRITE, 0x4000
+shadow, heap = libc.mmap(None, 14 * TIB, RW, PRIVATE | NORESERVE, -1, 0), libc.mmap(None, TIB, 0, PRIVATE, -1, 0)
+places = [shadow, shadow + 4 * TIB - 2, shadow + 13 * TIB]
+for place in places:
+    ctypes.memmove(place, b"mark", 4)
+"""
+
+
+@pytest.mark.thorough
+def test_more_address_space_than_memory(lab: Any) -> None:
+    """AddressSanitizer has such a shadow, and .NET such a heap."""
+    with servant(lab) as s:
+        s.do(RESERVE)
+        for leg, to in enumerate(("n2", "home"), 1):
+            assert move(lab, s.pid, to, "post-copy")["mode"] == "post-copy"
+            assert s.ask("[ctypes.string_at(place, 4).decode() for place in places]") == ["mark"] * 3
+            assert s.ask(f"libc.mprotect(V(heap + {leg} * 4096), L(4096), RW)") == 0
+            arrived(lab, s.pid, leg)

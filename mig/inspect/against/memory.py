@@ -10,6 +10,8 @@ from mig.inspect.snapshot import Mapping, Member, OpenFile, TreeSnapshot
 
 SECRETMEM = 0x5345434D
 """The statfs(2) f_type of memfd_secret(2) files."""
+MAX_ADDRESS_SPACE = 80 << 40
+"""CRIU needs a free range as large as all of a process's private areas, and its own mappings leave none above 85 TiB."""
 _SECRET = "/secretmem (deleted)"
 
 KINDS = {
@@ -38,12 +40,23 @@ KINDS = {
         "turn off its zero-copy receive, or run it at home",
         "CRIU takes each mapped socket for a packet socket, and aborts on one for TCP.",
     ),
+    "address-space": Kind(
+        "{who} has reserved {what} TiB of address space",
+        "run it at home",
+        "CRIU restores a process in the free part of its own address space, which holds 80 TiB. ThreadSanitizer reserves more.",
+    ),
     "huge-pages": Kind(
         "{who} uses reserved huge pages ({what})",
         "use transparent huge pages instead",
         "Huge pages are reserved by an administrator on each machine; another node may have none.",
     ),
 }
+
+
+def of_process(m: Member) -> Iterator[Obstacle]:
+    """Yield an obstacle for an address space that CRIU could dump but never restore."""
+    if m.address_space > MAX_ADDRESS_SPACE:
+        yield Obstacle("address-space", m, str(m.address_space >> 40))
 
 
 def memfd(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:

@@ -65,6 +65,11 @@ KINDS = {
         "stop the service, or run it at home; if only its own processes use it, say so: migrate --own-sockets, mosrun -S",
         "Other processes of this machine may connect to it by name. If only its own tree does, say so, and it can move.",
     ),
+    "dotnet-diagnostics": Kind(
+        "{who} listens for .NET's profilers and debuggers ({fd}, {what})",
+        "start it with DOTNET_EnableDiagnostics=0",
+        "Every .NET program does, also on named pipes, which would bring it home again after a move.",
+    ),
     "abstract-socket": Kind(
         "{who} has a unix socket whose name is no file ({fd}, {what})",
         "stop the service, run it at home, or give the socket a name in the file system",
@@ -88,7 +93,7 @@ def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     elif s.alias and not is_carried(scene, f):
         yield Obstacle("abstract-socket", m, s.alias, fd=f.fd)
     elif (s.listening or (s.bound and s.type == socket.SOCK_DGRAM)) and not _for_itself(scene, s.where):
-        yield Obstacle("unix-listener", m, s.where, fd=f.fd)
+        yield Obstacle("dotnet-diagnostics" if "/dotnet-diagnostic-" in s.where else "unix-listener", m, s.where, fd=f.fd)
     else:
         yield from _unix(scene, m, f, s.peer, s.where)
 

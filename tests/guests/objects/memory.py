@@ -267,6 +267,14 @@ def untouched() -> Stops:
         same((ctypes.string_at(address, 1), ctypes.string_at(address + (1 << 35), 2)), (b"\0", b"\x09\x09"))
 
 
+@refused("more than 80 TiB of address space, as ThreadSanitizer reserves", "address-space")
+def address_space() -> Stops:
+    for _ in range(90):
+        area(1 << 40, 0)
+    while True:
+        yield
+
+
 @moves("guard pages (MADV_GUARD_INSTALL)")
 def guard_pages() -> Stops:
     address = area(8 << 20)

@@ -58,6 +58,7 @@ PROCESS = [
     ("ours", member(role="omdiscd")),
     ("deputy", member(role="deputy")),
     ("32-bit", member(bits=32)),
+    ("address-space", member(address_space=124 << 40)),
     ("vfork", member(borrows_memory_of="its parent, make (7)")),
     ("sandbox", member(shut_in="Landlock")),
     ("sandbox", member(shut_in="seccomp")),
@@ -99,6 +100,7 @@ FILES = [
         for name in ("@/tmp/.X11-unix/X0", "/run/user/1000/wayland-0", "/run/user/1000/bus", "/run/dbus/system_bus_socket", "@/tmp/dbus-a1")
     ),
     ("unix-listener", unix(listening=True, bound=True, where="/run/x"), {}),
+    ("dotnet-diagnostics", unix(listening=True, bound=True, where="/tmp/dotnet-diagnostic-100-7-socket"), {}),
     ("unix-listener", unix(bound=True, type=socket.SOCK_DGRAM, where="/run/x"), {}),
     ("abstract-socket", unix(listening=True, bound=True, where="@x"), {"own_sockets": True}),
     ("unix-peer", unix(listening=True, bound=True, where="/run/x"), {"own_sockets": True, "held": {"socket:[9]": [SHELL]}}),
