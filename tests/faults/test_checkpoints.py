@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
 from mig.homefs.undo.writer import durable
@@ -223,7 +225,7 @@ while not os.path.exists("renamed.end"):
 
 
 @pytest.mark.thorough
-def test_a_job_that_is_lost_before_its_first_checkpoint_leaves_nothing(lab: LabUnderTest, faults: Faults) -> None:
+def test_a_job_that_is_restarted_before_its_first_checkpoint_leaves_nothing(lab: LabUnderTest, faults: Faults) -> None:
     """Its host loses power while it stands dumped."""
     lab.admit_as_real(False)
     faults.set("n2", "after_dump", "hang")
@@ -232,5 +234,6 @@ def test_a_job_that_is_lost_before_its_first_checkpoint_leaves_nothing(lab: LabU
     assert checkpoints(lab)
     lab.kill("n2")
     lab.start("n2")
-    lab.wait_for(lambda: lab.events(HOME, kind="lost", pid=pid), "it is lost")
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored", pid=pid), "it is restarted")
+    lab.signal(HOME, pid, signal.SIGKILL)
     lab.wait_for(lambda: not checkpoints(lab), "what was made for its checkpoints is gone")

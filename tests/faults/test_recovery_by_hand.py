@@ -153,5 +153,6 @@ def test_a_failed_resume_leaves_no_copy_for_the_next_boot(lab: LabUnderTest, fau
 
 def test_a_recovery_stops_asking_for_a_pid_that_another_has_taken() -> None:
     """Each attempt resets the node's PID cursor, and all of them take most of a minute on a busy node."""
-    code = "from omtools import mosctl_recover as r; r._fork_placeholder(lambda: print('asked', flush=True) or {'pid': 0}, 1, {}, -1)"
+    fork, again = "lambda how: r._fork_placeholder({}, -1, how)", "lambda: print('asked', flush=True) or {'pid': 0}"
+    code = f"from omtools import mosctl_recover as r; r._fork_until_pid({fork}, {again}, 1)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "asked\n"

@@ -43,7 +43,9 @@ async def after_reboot(events: Events) -> None:
     """Restart all jobs with periodic checkpoints that a reboot interrupted."""
     await asyncio.sleep(SETTLED_S)
     for kept in disk.everything():
-        await _remove_if_never_saved(kept)
+        with contextlib.suppress(Damaged):
+            if kept.start.exists() and kept.about().boot != pidfd.boot_id():
+                await _remove_if_never_saved(kept)
     await asyncio.gather(*(start(kept, about, events) for kept, about in _interrupted_jobs()))
 
 
@@ -53,18 +55,16 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
     try:
         if kept.numbers() and _restarts_by_itself(about := kept.about()):
             await start(kept, about, events)
+        elif kept.start.exists():
+            await _remove_if_never_saved(kept)
     except Damaged as e:
         log.warning("%s", e)
-    await _remove_if_never_saved(kept)
 
 
 async def _remove_if_never_saved(kept: CheckpointDir) -> None:
     """Remove the directory of a job that has ended with its agent before its first checkpoint. Only that agent could use it."""
-    with contextlib.suppress(Damaged):
-        if kept.start.exists() and not kept.numbers():
-            about = kept.about()
-            if not about.guarded and not pidfd.still(ProcessId(about.agent[0], about.agent[1], about.boot)):
-                await asyncio.to_thread(kept.forget)
+    if not kept.numbers() and not kept.about().guarded:
+        await asyncio.to_thread(kept.forget)
 
 
 async def retry_interrupted(events: Events) -> None:
