@@ -54,6 +54,8 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "another program traces it, such as a debugger or strace", "detach that first")),
     (r"[Nn]ested \w+ namespace|namespace.*not support", Cause(
         "it lives in namespaces of its own, as in a container", "run it at home")),
+    (r"epoll: Can't add event.*not permitted", Cause(
+        "it waits for a regular file with epoll, which works only on a host", "take another node, or let it close the file")),
     (r"Can't splice all pages", Cause(
         "part of its memory cannot be read, as when a protection key denies its main thread access", "try again, or run it at home")),
     (r"seccomp", Cause("it has a seccomp filter that CRIU cannot carry", "run it at home")),

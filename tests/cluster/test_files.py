@@ -200,3 +200,30 @@ def test_directories_and_empty_descriptors(lab: Any) -> None:
             assert s.ask("len(os.listdir(d))") == 300, to
             assert s.ask("os.readlink(f'/proc/self/fd/{p}')") == "/tmp/many/1"
             assert s.ask("(os.write(n, b'x'), os.read(n, 1), os.read(z, 2), len(os.read(u, 9)))") == (1, b"", b"\0\0", 9)
+
+
+WATCH = """
+import select
+file, poll, pipe = open("/usr/include/stdio.h"), select.epoll(), os.pipe()
+poll.register(pipe[0], select.EPOLLIN | select.EPOLLET)
+poll.register(file, select.EPOLLIN | {flags})
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_comes_home_with_a_file_in_its_epoll_set(lab: Any) -> None:
+    """Go's runtime adds every file that it opens, edge-triggered. Only on a host does that succeed for a regular one."""
+    with servant(lab) as s:
+        s.move("n2")
+        s.do(WATCH.format(flags="select.EPOLLET"))
+        s.move("home")
+        assert s.ask("os.write(pipe[1], b'x') and [fd for fd, _ in poll.poll()] == [pipe[0]] and bool(file.read())")
+
+
+@pytest.mark.thorough
+def test_a_guest_that_depends_on_events_of_a_file_stays_on_its_host(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do(WATCH.format(flags=0))
+        assert "waits for a regular file with epoll" in lab.run("n1", ["migrate", str(s.pid), "home"]).stderr
+        assert s.ask("[fd for fd, _ in poll.poll()] == [file.fileno()]")
