@@ -21,23 +21,24 @@ def adjust(img_dir: str) -> None:
     """Rewrite the images that have such areas, so that CRIU can restore them."""
     for path in images.of_kind(img_dir, "mm"):
         magic, (mm,) = images.read_entries(path, layout.image("mm").mm_entry)
-        large = [a for a in mm.vmas if a.end - a.start >= _LARGE and a.flags & _PRIVATE_ANONYMOUS == _PRIVATE_ANONYMOUS]
-        reserved = [a for a in large if not a.prot & mmap.PROT_WRITE and not a.flags & _MAP_NORESERVE]
-        too_large = [a for a in large if a.end - a.start > _PIECE]
-        for area in reserved:
-            area.flags |= _MAP_NORESERVE
-        for area in too_large:
-            _split(mm, area)
-        if too_large:
-            mm.vmas.sort(key=lambda area: area.start)
-        if reserved or too_large:
+        large = [(i, a) for i, a in enumerate(mm.vmas) if a.end - a.start >= _LARGE and a.flags & _PRIVATE_ANONYMOUS == _PRIVATE_ANONYMOUS]
+        is_changed = False
+        for index, area in reversed(large):  # an insertion shifts the later areas
+            if not area.prot & mmap.PROT_WRITE and not area.flags & _MAP_NORESERVE:
+                area.flags |= _MAP_NORESERVE
+                is_changed = True
+            if area.end - area.start > _PIECE:
+                _split(mm.vmas, index)
+                is_changed = True
+        if is_changed:
             images.write_entries(Path(path), magic, [mm])
 
 
-def _split(mm: Any, area: Any) -> None:
-    """Shorten ``area`` to one piece, and append the others to the areas of ``mm``."""
-    for start in range(area.start + _PIECE, area.end, _PIECE):
-        piece = mm.vmas.add()
+def _split(areas: Any, index: int) -> None:
+    """Replace the area at ``index`` with its pieces."""
+    area = areas[index]
+    for start in reversed(range(area.start + _PIECE, area.end, _PIECE)):
+        piece = type(area)()
         piece.CopyFrom(area)
-        piece.start, piece.end = start, min(start + _PIECE, area.end)
-    area.end = area.start + _PIECE
+        piece.start, area.end = start, start
+        areas.insert(index + 1, piece)
