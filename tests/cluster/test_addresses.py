@@ -54,7 +54,7 @@ def is_whole(guest: Servant, word: str) -> None:
     assert guest.ask("subprocess.call(['flock', '-n', '/tmp/readdressed', 'true'])") == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_guest_goes_on_when_its_host_and_its_home_get_another_address(own_lab: OwnLab) -> None:
     lab = own_lab()
     let_addresses_change(lab)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import Servant, migrate, servant
-from tests.support.waiting import first
+from tests.support.waiting import first, some
 
 WHO = "struct.unpack('3i', c.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))"
 CONNECT = "global c; c = socket.socket(socket.AF_UNIX, socket.SOCK_{kind}); c.settimeout(120); c.connect('{name}')"
@@ -192,7 +192,7 @@ def test_syslog_outlasts_a_restart_of_the_logger(lab: Any, service: Servant, pat
     service.do("os.unlink('/dev/log')")
 
 
-@pytest.mark.parametrize("kind", first(1, ["STREAM", "SEQPACKET", "DGRAM"]))
+@pytest.mark.parametrize("kind", [*first(1, ["STREAM", "DGRAM"]), *some([("SEQPACKET",)])])
 @pytest.mark.parametrize("made", first(1, ["home", "n2"]))
 @pytest.mark.thorough
 def test_a_connection_goes_where_the_guest_goes(lab: Any, service: Servant, guest: Servant, kind: str, made: str) -> None:

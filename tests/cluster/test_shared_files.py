@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import signal
 import time
 from typing import Any
@@ -40,7 +39,8 @@ def database(lab: Any, code: str, *args: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("journal", "how"), some(itertools.product(("delete", "wal"), ("keeps", "opens")), ("wal", "keeps"), others=pytest.mark.thorough)
+    ("journal", "how"),
+    [("wal", "keeps"), pytest.param("delete", "keeps", marks=pytest.mark.thorough), *some([("wal", "opens"), ("delete", "opens")])],
 )
 @pytest.mark.thorough
 def test_no_row_of_a_database_is_lost(lab: Any, journal: str, how: str) -> None:

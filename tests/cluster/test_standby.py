@@ -92,7 +92,7 @@ def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) 
     ("below", "jobs"),
     [
         (SHARED, 4),
-        *(pytest.param(below, 12, marks=pytest.mark.thorough) for below in (SHARED, "/dev/shm")),
+        pytest.param("/dev/shm", 12, marks=pytest.mark.thorough),
         *(pytest.param(below, 100, marks=pytest.mark.long) for below in (SHARED, "/dev/shm", AT)),
     ],
 )
@@ -144,7 +144,7 @@ def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
     lab.wait_for(lambda: not held("/var", "/etc"), "the system's files are parked too, except installed software")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_installed_software_stays_cached_and_coherent_until_its_timeout(lab: Any) -> None:
     def held(prefix: str) -> bool:
         return any(to.startswith(prefix) for its in procfs.targets(procfs.tree(*idle(lab, "n1"))).values() for to in its.values())
@@ -179,7 +179,7 @@ def test_a_users_environment_stays_cached_until_one_of_its_files_is_removed(lab:
     assert away(lab, "cat */*.py") == "22\n"
 
 
-@pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("seeds", [3, pytest.param(15, marks=pytest.mark.long)])
 @pytest.mark.thorough
 def test_each_job_sees_what_has_changed_in_the_systems_files_that_stay_cached(lab: Any, seeds: int) -> None:
     """Each change follows a job at once, while root's files and all directories linger."""

@@ -34,7 +34,7 @@ def test_a_job_survives_the_death_of_its_hosts(lab: LabUnderTest, expected: Expe
     assert not checkpoints(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_somebody_deletes_all_checkpoints(lab: LabUnderTest, expected: Expected) -> None:
     """The next one is the first of a new row, from which the job is started again."""
     lab.admit_as_real(True)
@@ -50,7 +50,7 @@ def test_somebody_deletes_all_checkpoints(lab: LabUnderTest, expected: Expected)
     assert not checkpoints(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_job_survives_the_restart_of_its_home(lab: LabUnderTest, expected: Expected) -> None:
     """Nobody does anything.  Its pipes are gone; what it writes into files is as it would have been."""
     lab.admit_as_real(True)

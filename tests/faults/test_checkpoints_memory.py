@@ -131,7 +131,7 @@ def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Chur
     lab.wait_for(lambda: not any(h.kind == "mig.cell.checkpoint_keeper" for h in helpers(lab)), "the source of its memory is gone")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_it_runs_again_on_nodes_without_a_pager(own_lab: Callable[..., LabUnderTest], programs: Guests) -> None:
     """All of its memory goes in the images then."""
     lab = own_lab()

@@ -51,7 +51,7 @@ def test_a_host_with_another_time_is_reported(jumpy: LabUnderTest) -> None:
         assert guest.end() == 0 and event["reason"] in guest.last_words()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_small_skew_is_reported_and_does_not_set_the_guests_clock_back(jumpy: LabUnderTest) -> None:
     lab = jumpy
     with servant(lab) as guest:

@@ -11,13 +11,16 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME
 from tests.support.faults.helpers import kill
 from tests.support.faults.script_job import Script
+from tests.support.waiting import some
 
 pytestmark = pytest.mark.thorough
 
 LOCK, SERVER, AGENT = "exec 9< lock; flock 9", "mig.agent.fileserver", "mig.agent.main"
 
 
-@pytest.mark.parametrize(("helper", "before", "after"), [(SERVER, LOCK, ":"), (SERVER, ":", LOCK), (SERVER, ":", ":"), (AGENT, LOCK, ":")])
+@pytest.mark.parametrize(
+    ("helper", "before", "after"), [(SERVER, LOCK, ":"), (SERVER, ":", ":"), *some([(SERVER, ":", LOCK), (AGENT, LOCK, ":")])]
+)
 def test_only_a_job_with_locks_is_warned(own_lab: Callable[..., LabUnderTest], helper: str, before: str, after: str) -> None:
     lab = own_lab("--set", "auto=none", nodes=2)
     job = Script(lab, "locks", f"{before}; step a; {after}; step b; echo ok > result; : > done", "-N", "n2", setup=": > lock")

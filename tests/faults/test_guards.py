@@ -94,7 +94,7 @@ class WithSharedInput(Guarded):
     wrapper = ("sh", "-c", 'seq 100000 > "$PWD.in"; exec < "$PWD.in"; "$@" > /dev/null; exit $?', "sh")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_script_hears_that_its_input_has_lost_its_position(lab: LabUnderTest) -> None:
     job = WithSharedInput(lab, "shared-input", "-N", "n2")
     lab.wait_for(lambda: "log" in os.listdir(lab.path(HOME, job.directory)), "it has begun to read")
@@ -243,7 +243,7 @@ def test_the_guard_is_gone_for_good(lab: LabUnderTest, expected: Expected) -> No
     has_ended(lab, job, by_hand, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_job_that_stands_still_says_so(lab: LabUnderTest, expected: Expected) -> None:
     """All but home are gone; somebody who knows that has it go on."""
     job = Guarded(lab, "alone", "-h")

@@ -25,7 +25,7 @@ from tests.support.faults.checkpointed_job import Expected, Surviving, expected
 from tests.support.faults.helpers import FATAL, end_standby, helpers, kill, kill_one
 from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
 from tests.support.lab.helpers import GUESTS, servant, where
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, some
 
 __all__ = ["expected"]  # a fixture
 
@@ -304,7 +304,9 @@ def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Fau
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("kind", ["mig.agent.fileserver", "mig-cell", "mig.cell.checkpoint_keeper"], ids=lambda x: x.rpartition(".")[2])
+@pytest.mark.parametrize(
+    "kind", some(zip(["mig.agent.fileserver", "mig-cell", "mig.cell.checkpoint_keeper"]), ("mig-cell",)), ids=lambda x: x.rpartition(".")[2]
+)
 def test_a_job_with_checkpoints_goes_on(lab: LabUnderTest, expected: Expected, kind: str) -> None:
     lab.admit_as_real(True)
     job = Surviving(lab, f"killed-{kind}", "-A", "5s", "-N", "n2")
@@ -366,6 +368,7 @@ class Killer:
 
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("moves", [pytest.param(12, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, moves: int) -> None:
     """``SEED=N`` in the environment kills the same ones again, as far as a machine can; ``MOVES=N``: so many."""
     killer = Killer()

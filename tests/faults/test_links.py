@@ -94,7 +94,7 @@ def breakdown(faults: Faults, start: Callable[..., Job]) -> Iterator[Callable[[s
 
 
 @pytest.mark.parametrize(("source", "destination"), [("n1", "n2"), pytest.param("n2", "n3", marks=pytest.mark.long)])
-@pytest.mark.thorough
+@pytest.mark.long
 def test_cut_from_the_destination(lab: LabUnderTest, breakdown: Callable[..., Breakdown], source: str, destination: str) -> None:
     b = breakdown(source, destination)
     lab.cut(destination)

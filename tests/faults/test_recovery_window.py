@@ -12,6 +12,7 @@ from tests.faults.conftest import HOME, Faults, Job, events
 from tests.guests.build import Guests
 from tests.support.faults.checkpointed_job import Expected, Surviving, checkpoints, expected
 from tests.support.faults.helpers import kill
+from tests.support.waiting import some
 
 __all__ = ["expected"]  # a fixture
 
@@ -71,8 +72,10 @@ def test_the_new_deputy_has_the_job_s_name_and_no_priority_of_omdiscd(lab: LabUn
     job.end()
 
 
-@pytest.mark.parametrize("point", ["before_adopted", "before_commit"])
-@pytest.mark.parametrize("victim", ["agent", "omdiscd"])
+@pytest.mark.parametrize(
+    ("victim", "point"),
+    [("agent", "before_adopted"), ("omdiscd", "before_commit"), *some([("agent", "before_commit"), ("omdiscd", "before_adopted")])],
+)
 def test_an_interrupted_recovery_is_completed(lab: LabUnderTest, programs: Guests, faults: Faults, victim: str, point: str) -> None:
     job = saved_job(lab, programs)
     faults.set(HOME, point, "hang")

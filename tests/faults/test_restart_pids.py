@@ -47,6 +47,7 @@ def test_neighbours_keep_their_pids_after_a_boot(own_lab: Callable[..., LabUnder
     assert [job.result() for job in jobs] == [f"{job.pid}\n" for job in jobs]
 
 
+@pytest.mark.long
 def test_a_recovery_by_hand_leaves_the_pids_after_the_jobs_free(own_lab: Callable[..., LabUnderTest]) -> None:
     """They are the likeliest to belong to the job that the user recovers next."""
     lab = own_lab("--set", "auto=none", nodes=2)

@@ -91,7 +91,7 @@ def client(lab: LabUnderTest, faults: Faults) -> Iterator[Client]:
             lab.signal(HOME, pid, 9)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_nothing_is_lost_or_doubled(lab: LabUnderTest, client: Client) -> None:
     for source, destination, to in (("n1", "n2", "n2"), ("n2", "n3", "n3"), ("n3", "n1", "home"), ("n1", "n2", "n2")):
         for node, side in ((source, "source"), (destination, "destination")):

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from tests.support.kernel.homefs_host import Home, Host, Place, Snippet, home, host
-from tests.support.waiting import first
+from tests.support.waiting import first, some
 
 __all__ = ["home", "host"]
 
@@ -61,7 +61,7 @@ class Servant:
         self.snippet.communicate()
 
 
-@pytest.mark.parametrize("seed", first(2, range(12)))
+@pytest.mark.parametrize("seed", [*first(2, range(6)), *some(zip(range(6, 12)))])
 @pytest.mark.thorough
 def test_a_guest_sees_what_home_has_done(home: Home, host: Host, seed: int) -> None:
     chance = random.Random(seed)
