@@ -12,7 +12,7 @@ from typing import Any
 
 from mig.criu import images, layout
 
-_LARGE, _PIECE = 1 << 30, 1 << 42
+_LARGE, _PIECE, _ADDRESS_SPACE = 1 << 30, 1 << 42, 1 << 47
 _MAP_NORESERVE = 0x4000
 _PRIVATE_ANONYMOUS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
 
@@ -27,7 +27,7 @@ def adjust(img_dir: str) -> None:
             if not area.prot & mmap.PROT_WRITE and not area.flags & _MAP_NORESERVE:
                 area.flags |= _MAP_NORESERVE
                 is_changed = True
-            if area.end - area.start > _PIECE:
+            if area.start + _PIECE < area.end <= _ADDRESS_SPACE:
                 _split(mm.vmas, index)
                 is_changed = True
         if is_changed:
