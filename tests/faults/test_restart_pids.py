@@ -24,8 +24,11 @@ def status(lab: LabUnderTest, pid: int) -> dict[str, str]:
 
 
 def test_neighbours_keep_their_pids_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
-    """The first job's directory also has modules with the names of those that the recovery imports."""
+    """The first job's directory also has modules with the names of those that the recovery imports, and another user has the
+    job's user ID as a name.
+    """
     lab = own_lab("--set", "auto=none", nodes=2)
+    lab.run(HOME, "echo 1000:x:4321:4321::/:/bin/sh >> /etc/passwd; echo 1000:x:4321: >> /etc/group", 0, check=True)
     jobs = []
     for name, setup in ("first", SHADOW), ("second", "true"), ("third", "true"):
         lab.run(HOME, f"echo 5000 > {CURSOR}", check=True)
@@ -41,6 +44,7 @@ def test_neighbours_keep_their_pids_after_a_boot(own_lab: Callable[..., LabUnder
     assert {(e["pid"], e["outcome"]) for e in lab.events(HOME, kind="recover")} == {(job.pid, "stored") for job in jobs}
     for deputy in (status(lab, job.pid) for job in jobs):
         for process in deputy, status(lab, int(deputy["PPid"])):
+            assert {*process["Uid"].split(), *process["Gid"].split()} == {"1000"}
             assert [int(process[f"Cap{kind}"], 16) for kind in ("Inh", "Prm", "Eff", "Amb")] == [0] * 4
     for job in jobs:
         job.go("a")

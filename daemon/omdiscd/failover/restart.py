@@ -37,6 +37,8 @@ RETRIES = 3
 """How often a restart is repeated that was interrupted, for example by a restart of omdiscd or the death of a helper."""
 _MOSCTL = sys.executable, "-P", "-s", "-c", "from omtools.mosctl import main; raise SystemExit(main())"
 """Imports nothing from the job's directory or the user's site-packages."""
+_REDIRECT = 'read _; exec </dev/null >>"$0" 2>&1; cd "${0%/*}/" && exec "$@"'
+"""Runs its arguments in the directory of the file ``$0``, which gets their output."""
 
 
 async def after_reboot(events: Events) -> None:
@@ -162,8 +164,8 @@ def _as_owner(about: About) -> list[str]:
 
     The user cannot trace a process that has a capability, and mosctl drops it as soon as it has forked the job's process.
     """
-    groups = f"--groups={','.join(map(str, about.groups))}" if about.groups else "--clear-groups"
-    command = ["setpriv", f"--reuid={about.uid}", f"--regid={about.gid}", groups]
+    groups = f"--groups={','.join(f'+{gid}' for gid in about.groups)}" if about.groups else "--clear-groups"
+    command = ["/usr/bin/setpriv", f"--reuid=+{about.uid}", f"--regid=+{about.gid}", groups]  # without the sign, a name would come first
     if about.uid and libc.is_capable(libc.CAP_CHECKPOINT_RESTORE):
         command += [f"--{kind}-caps=+cap_{libc.CAP_CHECKPOINT_RESTORE}" for kind in ("inh", "ambient")]
     return command
@@ -183,8 +185,8 @@ async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
         async with hung_mounts.watched(kept, show):
             file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
         child = subprocess.Popen(  # it must outlive omdiscd, and asyncio kills a child whose transport is collected
-            [*_as_owner(about), "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *_MOSCTL, "recover", kept.name],
-            cwd=os.path.dirname(file), stdin=subprocess.PIPE, start_new_session=True,
+            [*_as_owner(about), "/bin/sh", "-c", _REDIRECT, file, *_MOSCTL, "recover", kept.name],
+            cwd="/", stdin=subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
         assert child.stdin is not None
         with contextlib.closing(child.stdin):  # the shell waits for EOF before it execs
