@@ -205,6 +205,8 @@ def _named(what: str) -> Iterator[None]:
 def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, control: socket.socket) -> None:
     """Answer the agent's orders until it sends ``quit`` or is gone."""
     while True:
+        while not readable(control, seconds=1.0):
+            pass  # Python runs a signal's handler only here, and a signal that comes just before the wait does not interrupt it
         try:
             m = wire.recv(control)
         except EOFError:

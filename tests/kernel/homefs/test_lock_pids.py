@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from mig.kernel import procfs, syscalls
 from tests.support.kernel.homefs_host import LOGS_WARNINGS, Home, Host, home, host, served
 from tests.support.kernel.homefs_locks import eventually
 from tests.support.waiting import PATIENCE, until
@@ -100,6 +101,19 @@ def test_a_signal_for_the_holder_frees_no_lock() -> None:
             guest.end()
         os.kill(home.pid, signal.SIGTERM)
         assert home.proc.wait(PATIENCE) == -signal.SIGTERM
+
+
+def test_a_signal_is_handled_although_it_does_not_wake_the_main_thread() -> None:
+    """As when it comes just before that thread blocks. Only the main thread runs Python's handlers."""
+    with served(LOGS_WARNINGS) as home:
+        guest = home.host().start(HOLD.format(0))
+        assert guest.line() == "held"
+        try:
+            oldest = next(t for t in procfs.threads(home.pid)[1:] if not procfs.status(home.pid, t).sig_blocked >> signal.SIGTERM - 1 & 1)
+            syscalls.signal_thread(oldest, signal.SIGTERM, home.pid)
+            until(lambda: "SIGTERM was sent to its file server" in home.log.read_text())
+        finally:
+            guest.end()
 
 
 def test_without_a_thread_the_lock_is_held_with_a_warning() -> None:
