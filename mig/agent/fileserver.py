@@ -202,10 +202,10 @@ def _named(what: str) -> Iterator[None]:
         raise failure(what, e) from e
 
 
-def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, control: socket.socket) -> None:
-    """Answer the agent's orders until it sends ``quit`` or is gone."""
+def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, control: socket.socket, orders: select.epoll) -> None:
+    """Answer the agent's orders until it sends ``quit`` or is gone. ``orders`` watches ``control``."""
     while True:
-        while not readable(control, seconds=1.0):
+        while not orders.poll(1.0):
             pass  # Python runs a signal's handler only here, and a signal that comes just before the wait does not interrupt it
         try:
             m = wire.recv(control)
@@ -281,10 +281,13 @@ def main() -> None:
     owner_thread.survive_signals(is_ending, partial(server.listener.warn, unreliable=False))
     recorder = Recorder(server)
     listener = ClientListener(server, given["--listen"])
+    orders = select.epoll()  # unlike poll(2), it works with any limit on descriptors
+    orders.register(control, select.EPOLLIN)
     wire.send(control, **f.Listening(port=listener.port).to_map())
     try:
-        serve(server, listener, recorder, control)
+        serve(server, listener, recorder, control, orders)
     finally:
+        orders.close()
         listener.close()
         server.close()
 
