@@ -43,6 +43,7 @@ struct mm_map { char *code[2], *data[2], *brk[2], *stack, *args[2], *env[2], *au
 
 static int link_fd;
 static struct mm_map layout;
+static char program_name[COMM_BYTES]; /* a seccomp filter may forbid PR_GET_NAME */
 
 /* Send a packet to the agent.  Blocks while the link is full; signals stay pending meanwhile, as for any busy process. */
 static void report(int op, int a, L b, const struct siginfo *si)
@@ -134,7 +135,9 @@ static void set_title(const char *comm, const char *args, L size)
 	/* /proc reads arguments only from anonymous memory, and the first page of the bss may be the file's */
 	static char shown[MAX_ARGS + 1] __attribute__((aligned(4096)));
 
-	sc(PRCTL, PR_SET_NAME, (L)comm, 0, 0);
+	for (int i = 0; i < COMM_BYTES - 1 && (program_name[i] = comm[i]); i++)
+		;
+	sc(PRCTL, PR_SET_NAME, (L)program_name, 0, 0);
 	if (size <= 0)
 		return;
 	for (L i = 0; i < size; i++)
@@ -160,21 +163,22 @@ static void note_layout(L *sp, char **env)
 	layout.data[0] = layout.data[1] = layout.brk[0] = layout.brk[1] = end;
 }
 
-/* The guest's root has exited before its other processes.  Our child takes over the link, under a name that is not the program's. */
+/* The guest's root has exited before its other processes.  Our child takes over the link, under a name that is not the program's.
+ * It inherits that name, because our parent may get our status and look for the program before the child has run. */
 static void hand_over(int status)
 {
 	static const char name[] = "mig-deputy";
-	L child = sc(CLONE, SIGCHLD, 0, 0, 0);
 
-	if (child) {
-		report('F', child, 0, 0);
-		if (child > 0)
-			finish(status);
-		return;
-	}
-	set_title(name, 0, 0);
+	sc(PRCTL, PR_SET_NAME, (L)name, 0, 0);
 	for (volatile char *at = layout.args[0]; at < layout.args[1]; at++) /* in place, because a seccomp filter may forbid PR_SET_MM */
 		*at = at < layout.args[1] - 1 && at - layout.args[0] < (L)sizeof name ? name[at - layout.args[0]] : 0;
+	L child = sc(CLONE, SIGCHLD, 0, 0, 0);
+	if (!child)
+		return;
+	sc(PRCTL, PR_SET_NAME, (L)program_name, 0, 0);
+	report('F', child, 0, 0);
+	if (child > 0)
+		finish(status);
 }
 
 static U number(char **p, int base)
@@ -214,7 +218,7 @@ __attribute__((used)) void deputy(L *sp)
 	drop = number(&config, 16);
 	while (drop && sc(RT_SIGTIMEDWAIT, (L)&drop, 0, (L)zero, SIGSET_BYTES) > 0)
 		; /* pending when the process was dumped: the guest has them */
-	sc(PRCTL, PR_SET_NAME, (L)config, 0, 0);
+	set_title(config, 0, 0);
 	sc(PRCTL, PR_SET_CHILD_SUBREAPER, !is_child, 0, 0);
 	reap(); /* their SIGCHLD may be long gone */
 
