@@ -34,6 +34,7 @@ from mig.homefs.coherence.prefetch import PrefetchLayer
 from mig.homefs.coherence.renames import RenamedDirectories
 from mig.homefs.coherence.reopens import ReopenLayer
 from mig.homefs.coherence.truncation import TruncationLayer
+from mig.homefs.coherence.unhashed_dirs import UnhashedDirLayer
 from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
@@ -154,6 +155,7 @@ class Mount:
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
         self._fresh_paths = fresh_paths.FreshPathLayer(self.operations, server.ask_caller, self._are_invalidated, self.restart_lookup)
+        self._unhashed = UnhashedDirLayer(self.nodes, self.renames, self.in_order)
         self._watches = WatchLayer(self.nodes, self.handles)
         if self._is_inherited:
             self._host_cache.rebind(self.operations)
@@ -238,7 +240,7 @@ class Mount:
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
         self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self._own_writes.wrap(self.operations.table))))
-        self.operations.table = self._fresh_paths.wrap(self.operations.table)
+        self.operations.table = self._unhashed.wrap(self._fresh_paths.wrap(self.operations.table))
         self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:
@@ -398,6 +400,7 @@ class Mount:
         """Have the host look up a directory that was renamed, which moves its dentry."""
         for node in self.nodes.aliases(directory):
             if self.operations.keeper_answers and (path := self.nodes.new_path(node)):
+                self._unhashed.add(node)
                 self.renames.add(path, self.nodes.known_path(node.id))
 
     def drop_host_cache(self) -> bool:

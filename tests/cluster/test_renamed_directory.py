@@ -133,3 +133,47 @@ def test_a_name_can_be_made_in_a_working_directory_that_home_has_just_changed(la
         assert os.listdir(top / "5/work") == ["d"] and len(os.listdir(top / "old/work")) == 8
         os.chown(top / "5", 1000, 1000)
         s.do(f"import shutil; shutil.rmtree('{name}')")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("uid", "is_replaced"), [(1000, 0), (0, 1)])
+def test_a_rename_is_followed_while_the_guest_looks_up_the_old_name(lab: Any, uid: int, is_replaced: int) -> None:
+    """The host's kernel unhashes a dentry whose revalidation has failed, even if the keeper has moved it meanwhile."""
+    with servant(lab, uid) as s:
+        top = f"/tmp/renamed-{s.pid}"
+        s.do(f"os.makedirs('{top}/0/work/mark'); os.chdir('{top}'); os.mkdir('1'); fd = os.open('/dev/null', os.O_RDONLY)")
+        p = Pair(s)
+        p.there("os.chdir('0/work')")
+        p.move("n2")
+        p.there("os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])")
+        p.there("(busy := __import__('subprocess').Popen(['sh', '-c', 'while :; do :; done'])).pid, os.nice(19)")  # it wakes up late
+        try:
+            for i in range(30):
+                old, new = i % 2, 1 - i % 2
+                wait = f"all(iter(lambda: os.path.exists('{top}/{old}/work/mark'), False))"
+                assert p.there(f"[print(0), {wait}, sys.stdin.readline(), os.getcwd()][3]") == 0
+                s.do(f"os.rename('{old}/work', '{new}/work'); {is_replaced} and os.mkdir('{old}/work')")
+                assert s.ask("tell('0') or hear()") == f"{top}/{new}/work", i
+        finally:
+            p.there("busy.kill(), busy.wait()")
+        p.end()
+        s.do(f"import shutil; shutil.rmtree('{top}')")
+
+
+@pytest.mark.thorough
+def test_a_rename_is_followed_while_the_guest_walks_down_from_the_old_name(lab: Any) -> None:
+    """Home fails the revalidation of an entry below a stale one, and the host's kernel unhashes that dentry too."""
+    with servant(lab) as s:
+        top = f"/tmp/renamed-{s.pid}"
+        s.do(f"[os.makedirs(f'{top}/{{i}}/old/first/mark') for i in range(30)]; os.chdir('{top}'); fd = os.open('/dev/null', os.O_RDONLY)")
+        p = Pair(s)
+        p.move("n2")
+        for i in range(30):
+            p.there(f"os.chdir('{top}/{i}/old/first')")
+            s.do(f"os.rename('{i}/old/first', '{i}/old/work')")  # from now on the host revalidates it in each walk
+            wait = f"all(iter(lambda: os.path.exists('{top}/{i}/old/work/mark'), False))"
+            assert p.there(f"[print(0), {wait}, sys.stdin.readline(), os.getcwd()][3]") == 0
+            s.do(f"os.rename('{i}/old', '{i}/new')")
+            assert s.ask("tell('0') or hear()") == f"{top}/{i}/new/work", i
+        p.end()
+        s.do(f"import shutil; shutil.rmtree('{top}')")
