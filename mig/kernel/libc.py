@@ -22,6 +22,7 @@ CLONE_NEWTIME = 0x00000080
 CLONE_VM = 0x00000100
 CLONE_FS = 0x00000200
 CLONE_FILES = 0x00000400
+CLONE_PARENT = 0x00008000
 CLONE_NEWNS = 0x00020000
 CLONE_NEWCGROUP = 0x02000000
 CLONE_NEWUTS = 0x04000000
@@ -29,6 +30,7 @@ CLONE_NEWIPC = 0x08000000
 CLONE_NEWUSER = 0x10000000
 CLONE_NEWPID = 0x20000000
 CLONE_NEWNET = 0x40000000
+CLONE_INTO_CGROUP = 1 << 33
 
 MS_RDONLY = 0x1
 MS_NOSUID = 0x2
@@ -79,6 +81,7 @@ AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_EMPTY_PATH, AT_STATX_FORCE_SYNC, AT_STATX_DONT
 STATX_ATTR_AUTOMOUNT = 0x1000
 STATX_TYPE, STATX_INO, STATX_SIZE, STATX_BTIME = 1, 0x100, 0x200, 0x800
 
+NR_clone = 56
 NR_capset = 126
 NR_pivot_root = 155
 NR_keyctl = 250
@@ -294,14 +297,21 @@ def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:
     return _syscall("kcmp", NR_kcmp, pid1, pid2, type, idx1, idx2)
 
 
-def fork_with_pid(pid: int) -> int:
-    """Fork a child with the given PID, and return like fork(2). Needs ``CAP_CHECKPOINT_RESTORE``; ``EEXIST`` if the PID is in use.
+def clone3(*, pid: int = 0, cgroup: int = -1, sibling: bool = False) -> int:
+    """Fork a child, and return like fork(2). The caller must have only one thread, because this skips all fork handlers.
 
-    The caller must have only one thread, because this skips all fork handlers.
+    A chosen ``pid`` needs ``CAP_CHECKPOINT_RESTORE``, and fails with ``EEXIST`` if it is in use. ``cgroup`` is the descriptor of the
+    cgroup in which the child starts. A ``sibling`` is a child of our parent.
     """
-    set_tid = ctypes.c_int(pid)
-    args = (ctypes.c_uint64 * 10)(0, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, ctypes.addressof(set_tid), 1)
+    set_tid, flags = ctypes.c_int(pid), CLONE_PARENT * sibling | CLONE_INTO_CGROUP * (cgroup >= 0)
+    chosen = (ctypes.addressof(set_tid), 1) if pid else (0, 0)
+    args = (ctypes.c_uint64 * 11)(flags, 0, 0, 0, 0 if sibling else signal.SIGCHLD, 0, 0, 0, *chosen, max(cgroup, 0))
     return _syscall("clone3", NR_clone3, ctypes.addressof(args), ctypes.sizeof(args))
+
+
+def clone(*, sibling: bool) -> int:
+    """Fork like :func:`clone3` where a seccomp filter forbids that call."""
+    return _syscall("clone", NR_clone, CLONE_PARENT * sibling | signal.SIGCHLD)
 
 
 def is_capable(capability: int) -> bool:

@@ -125,7 +125,7 @@ def _cancel(placeholder: socket.socket) -> None:
 def _fork_with_pid(fork: Fork, again: Callable[[], dict[str, Any]], wanted: int) -> Placeholder:
     """Fork a placeholder with PID ``wanted`` if that is free (0: any), in one atomic step. That needs ``CAP_CHECKPOINT_RESTORE``."""
     try:
-        return fork(partial(libc.fork_with_pid, wanted) if wanted else os.fork)
+        return fork(partial(libc.clone3, pid=wanted) if wanted else os.fork)
     except FileExistsError:
         return fork(os.fork)
     except OSError:  # a seccomp filter may forbid clone3, and pid_max may be lower than it was

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import signal
 from collections.abc import Callable
@@ -12,11 +11,6 @@ from mig.cell.namespaces.program import Duties, Program
 from mig.kernel import libc
 
 FOSTER, STAND_IN = "mig-foster", "mig-stand-in"
-_CLONE_PARENT, _CLONE_INTO_CGROUP = 0x8000, 1 << 33
-_NR_CLONE, _NR_CLONE3 = 56, 435  # x86-64
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.syscall.argtypes = [ctypes.c_long] * 6
-_libc.syscall.restype = ctypes.c_long
 
 
 def clone(cgroup: int, *, sibling: bool) -> int:
@@ -25,14 +19,10 @@ def clone(cgroup: int, *, sibling: bool) -> int:
 
     With the descriptor of a ``cgroup``, the child starts there if clone3(2) is allowed. Moving it later waits for an RCU grace period.
     """
-    flags, exit_signal = (_CLONE_PARENT, 0) if sibling else (0, signal.SIGCHLD)
     if cgroup >= 0:
-        args = (ctypes.c_uint64 * 11)(flags | _CLONE_INTO_CGROUP, 0, 0, 0, exit_signal, *[0] * 5, cgroup)
-        if (pid := int(_libc.syscall(_NR_CLONE3, ctypes.addressof(args), ctypes.sizeof(args), 0, 0, 0))) >= 0:
-            return pid
-    if (pid := int(_libc.syscall(_NR_CLONE, flags | signal.SIGCHLD, 0, 0, 0, 0))) < 0:
-        libc.oserror("clone")
-    return pid
+        with contextlib.suppress(OSError):
+            return libc.clone3(cgroup=cgroup, sibling=sibling)
+    return libc.clone(sibling=sibling)
 
 
 def next_pid(pid: int) -> None:
