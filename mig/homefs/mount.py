@@ -6,14 +6,12 @@ import contextlib
 import errno
 import logging
 import os
-import queue
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Protocol
 
-from mig import timeouts
 from mig.homefs import birth_times, parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import CONNECTS, USES_LOCKS, AskCaller, MountPointLayer
@@ -22,6 +20,7 @@ from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher, NameChange
 from mig.homefs.coherence.entry_credit import EntryCredit
+from mig.homefs.coherence.expiry import Expiry
 from mig.homefs.coherence.file_readahead import FileReadaheadLayer
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
@@ -142,6 +141,7 @@ class Mount:
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
             self.in_order, self.proxies, server.database_origins, warn,
         )  # fmt: skip
+        self.expiry = Expiry(self.name, self.operations, self.invalidator)
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
         self._access_layer, self._access_log = AccessLogLayer(self.nodes, server.access_log), server.access_log
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
@@ -209,7 +209,7 @@ class Mount:
         stale = self.nodes.stale_entries()
         messages = self._host_cache.all_stale(but) + [invalidate.stale_name(*name) for s in stale for name in s.names]
         self.invalidator.notify(messages, in_order=False)
-        if not self.expire(but=but):
+        if not self.expiry.expire(but=but):
             return False
         self.nodes.forget_stale(stale)
         self.nodes.park(but)
@@ -405,7 +405,7 @@ class Mount:
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""
-        return not (messages := self._host_cache.all_stale()) or self._invalidate_and_wait(messages, in_order=True)
+        return not (messages := self._host_cache.all_stale()) or self.expiry.invalidate(messages, in_order=True)
 
     def all_stale(self) -> list[bytes]:
         """Return invalidations for everything that may be stale."""
@@ -430,52 +430,6 @@ class Mount:
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
             self.invalidator.notify(names, in_order=False)
             self.renames.unlock({parent for g in gone for parent, _ in g.names})
-
-    def expire(self, *, heard: bool = True, but: Collection[int] = (), may_time_out: bool = False) -> bool:
-        """Expire the host's cached entries and attributes, and return whether it confirmed in time.  The nodes ``but`` are skipped, and
-        without ``heard`` so are watched directories.
-
-        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.  With ``may_time_out`` so it does for a host
-        that does not confirm, and fails only if that is still connected and may have stale pages or installed software.
-        """
-        same, changed = self.operations.opened_ahead()
-        if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
-            return may_time_out and not self.invalidator.is_connected
-        names, nodes, last = self.nodes.cached_metadata(heard=heard, but=but)
-        nodes = {node: until for node, until in nodes.items() if node not in same}
-        if names and not self.operations.expires_only:
-            time.sleep(max(0.0, last - time.monotonic()))
-            return True
-        messages = [invalidate.stale_name(parent, name) for parent, name in names]
-        earlier = self.invalidator.pending_nodes()
-        done = self._invalidate_and_wait(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
-        if done:
-            self.nodes.expired(nodes)
-        elif may_time_out and self.invalidator.is_connected:
-            if self.nodes.installed_until(earlier) > time.monotonic():
-                return False
-            time.sleep(max(0.0, last + ARRIVED_S - time.monotonic()))
-        return done or may_time_out
-
-    def _invalidate_and_wait(self, messages: list[bytes], *, in_order: bool = False) -> bool:
-        """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""
-        answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self.invalidator.notify(messages, answers.put, in_order=in_order)
-        try:
-            return answers.get(timeout=timeouts.BARRIER())
-        except queue.Empty:
-            log.warning("mount %s did not acknowledge an invalidation in time", self.name)
-            return False
-
-    def misnamed(self, validity: CacheTimeouts, *, tell: bool) -> list[str]:
-        """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the host."""
-        names = self.nodes.misnamed(ever=tell)
-        if names and tell:
-            if self.operations.expires_only:
-                self._invalidate_and_wait([invalidate.stale_name(parent, name) for parent, name in names])
-            else:
-                time.sleep(validity.entry_s)
-        return list(names.values())
 
     def shut_down(self) -> None:
         """Shut down all connections, which makes their threads exit."""

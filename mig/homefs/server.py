@@ -263,13 +263,13 @@ class HomeServer:
             return list(self._mounts.values())
 
     def expire(self, *, heard: bool = True) -> bool:
-        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether nothing stale is left."""
+        """Expire the cached entries and attributes of all mounts (:meth:`Expiry.expire`), and return whether nothing stale is left."""
         self.changes.catch_up()
-        return all([m.expire(heard=heard, but=m.nodes.installed_nodes(), may_time_out=True) for m in self.mounts()])
+        return all([m.expiry.expire(heard=heard, but=m.nodes.installed_nodes(), may_time_out=True) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
         """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the hosts."""
-        return [path for m in self.mounts() for path in m.misnamed(self.validity, tell=tell)]
+        return [path for m in self.mounts() for path in m.expiry.misnamed(self.validity.entry_s, tell=tell)]
 
     def replaced(self) -> list[str]:
         """Return the paths under which hosts may know open files, but which now lead to other files."""
