@@ -2,6 +2,9 @@
 
 Runtimes (the JVM, Go, .NET) read it in every run to find their cgroup's limits, and Open MPI to find huge pages. Their other opens tell
 them from a program that wants home's mounts. Open MPI makes those long before, perhaps on another node, so its library counts too.
+
+libffi reads it at its first callback, as in any Python program that gives one to ctypes. Just before, it probes one mount point of
+SELinux, whereas libselinux probes two in every ls(1).
 """
 
 from __future__ import annotations
@@ -15,9 +18,10 @@ from pathlib import Path
 
 from mig.cell.resources.local_calls import NOT_CRIU
 from mig.kernel import procfs
-from mig.kernel.tracepoints import Recorder, now_ns
+from mig.kernel.tracepoints import Recorder, Sample, now_ns
 
 _OPENAT = "syscalls/sys_enter_openat"
+_STATFS = "syscalls/sys_enter_statfs"
 _GRACE_NS = 200_000_000
 """How long a living process has after its read to turn out to be a runtime."""
 
@@ -28,6 +32,7 @@ def _any_of(field: str, *globs: str) -> str:
 
 _path = functools.partial(_any_of, "filename.ustring")
 _RUNTIME = f"({_path('/proc/*')} && {_path('*/cgroup', '*/cgroups', '*/cpuset')}) || {_path('*/openmpi-mca-params.conf')}"
+_SELINUX = _any_of("pathname.ustring", "/selinux", "/sys/fs/selinux")
 
 
 @functools.cache
@@ -54,12 +59,13 @@ class MountTableReads:
     def __init__(self, cgroup: Path) -> None:
         self._readers: dict[int, int] = {}  # the time of its first read by PID
         self._runtimes: set[int] = set()
-        self._reads = Recorder(_OPENAT, _reads(), [], cgroup=str(cgroup), pages=8)
-        try:
-            self._runtime_opens = Recorder(_OPENAT, _RUNTIME, [], cgroup=str(cgroup), pages=16)
-        except OSError:
-            self._reads.close()
-            raise
+        self._probing: set[int] = set()  # processes with an odd number of probes, whose next read is libffi's
+        with contextlib.ExitStack() as recorders:
+            self._reads, self._runtime_opens, self._probes = (
+                recorders.enter_context(contextlib.closing(Recorder(event, condition, [], cgroup=str(cgroup), pages=pages)))
+                for event, condition, pages in ((_OPENAT, _reads(), 8), (_OPENAT, _RUNTIME, 16), (_STATFS, _SELINUX, 16))
+            )
+            self._recorders = recorders.pop_all()
 
     async def add_arrived(self, pids: Iterable[int]) -> None:
         """Find the runtimes among processes whose earlier calls this detector has not seen."""
@@ -67,18 +73,33 @@ class MountTableReads:
 
     def read(self) -> bool:
         """Return whether a process other than a runtime has read the table, or may have because records were lost."""
-        exited = {pid for pid in self._runtimes if procfs.has_exited(pid)}  # first, so that the reads include all of theirs
-        reads, is_overrun = self._reads.take()
+        exited = {pid for pid in self._runtimes | self._probing if procfs.has_exited(pid)}  # first, so that the reads include all of theirs
+        reads, is_overrun = self._take_reads()
         for sample in reads:
             self._readers.setdefault(sample.pid, sample.time_ns)
         due = {pid for pid, at in self._readers.items() if now_ns() - at > _GRACE_NS or procfs.has_exited(pid)}
         self._runtimes.update(sample.pid for sample in self._runtime_opens.take()[0])
         self._readers = {pid: at for pid, at in self._readers.items() if pid not in self._runtimes}
         self._runtimes -= exited
+        self._probing -= exited
         return is_overrun or not due.isdisjoint(self._readers)
+
+    def _take_reads(self) -> tuple[list[Sample], bool]:
+        """Return the new reads that are not libffi's, and whether others may have been lost."""
+        until = now_ns()
+        (reads, is_overrun), (probes, is_cut) = self._reads.take(until_ns=until), self._probes.take(until_ns=until)
+        if is_cut:  # half of a pair would excuse a read
+            self._probing.clear()
+            return reads, is_overrun
+        others = []
+        for sample, is_probe in sorted([*((s, False) for s in reads), *((s, True) for s in probes)]):
+            if is_probe or sample.pid in self._probing:
+                self._probing ^= {sample.pid}
+            else:
+                others.append(sample)
+        return others, is_overrun
 
     def close(self) -> None:
         """Stop detecting, and forget the reads. Idempotent."""
         self._readers.clear()
-        self._reads.close()
-        self._runtime_opens.close()
+        self._recorders.close()

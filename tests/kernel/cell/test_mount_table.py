@@ -13,12 +13,13 @@ from tests.support.waiting import until
 __all__ = ["group"]  # fixtures
 
 RUNTIME = "cat /proc/self/mountinfo /proc/self/cgroup"
+CALLBACK = "import ctypes; ctypes.CFUNCTYPE(None)(print)"  # as scikit-learn and PyTorch make one
 READERS = [
     "df /", "mount", "findmnt", "mountpoint /", "find / -maxdepth 0 -fstype nfs", "stat -c %m /", "grep / /proc/mounts", "cat /etc/mtab",
     "python3 -Sc \"import os; open(os.path.realpath('/etc/mtab'))\"",  # as psutil does
-    f"{RUNTIME}; df /; {RUNTIME}",
+    f"{RUNTIME}; df /; {RUNTIME}", "sed q /proc/mounts", f"python3 -Sc \"{CALLBACK}; open('/proc/self/mounts')\"",
 ]  # fmt: skip
-OTHERS = ["ls -l /etc/mtab", "find /etc/apt", "tar c -C /etc apt", "git --version", "python3 -Sc ''", RUNTIME]
+OTHERS = ["ls -l /etc/mtab", "find /etc/apt", "tar c -C /etc apt", "git --version", "python3 -Sc ''", RUNTIME, f"python3 -Sc '{CALLBACK}'"]
 
 
 def command(group: Path, script: str) -> list[str]:
