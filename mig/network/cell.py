@@ -44,6 +44,8 @@ _GATEWAY = socket.inet_aton("192.0.0.8")
 """IPv4's dummy address. Without a gateway, each peer of a TAP device takes an entry in the neighbour table, which all namespaces share."""
 _HOME, _LOCAL = 100, 255
 """The routing tables for traffic to home and for local delivery."""
+TO_HOME = 4
+"""The priority of the routing rules that send packets home. Lower ones are for local delivery (:mod:`mig.network.cell_rules`)."""
 QUEUE = 30000
 """The number of packets that may wait in the TUN device."""
 _NO_CAP_NET_ADMIN = "omdiscd may not create networks there (CAP_NET_ADMIN)"
@@ -259,7 +261,7 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     if has_loopback6(home):
         yield from loopback6.routes(device)
         yield _rule(socket.AF_INET6, 1, loopback6.IN, attribute(3, name.encode() + b"\0"))
-        yield _rule(socket.AF_INET6, 2, loopback6.OUT)
+        yield _rule(socket.AF_INET6, TO_HOME, loopback6.OUT)
     for family in (socket.AF_INET, *([socket.AF_INET6] if _v6(home) else [])):
         yield from _rules(family, name)
 
@@ -267,7 +269,7 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
 def _rules(family: int, name: str) -> Iterator[Message]:
     yield _rule(family, 1, _LOCAL, attribute(3, name.encode() + b"\0"))
     yield _rule(family, 1, _LOCAL, attribute(10, struct.pack("=I", CRIU)))
-    yield _rule(family, 2, _HOME)
+    yield _rule(family, TO_HOME, _HOME)
     yield _rule(family, 10, _LOCAL)
     yield _rule(family, 0, _LOCAL, kind=_DEL_RULE)
     yield _rule(family, 32766, main_table.MAIN, kind=_DEL_RULE)

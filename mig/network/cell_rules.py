@@ -9,7 +9,7 @@ from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute
 from mig.messages.migration import HomesNetwork
 from mig.network import interfaces, loopback6, nft, portset
-from mig.network.cell import has_loopback6
+from mig.network.cell import TO_HOME, has_loopback6
 from mig.network.rules import CRIU
 
 _TCP, _UDP = b"\x06", b"\x11"
@@ -17,21 +17,39 @@ _PROTOCOLS = {"tcp": _TCP, "udp": _UDP}
 _FIRST = -400
 """The priority of the cell's netfilter chains, ahead of all others."""
 _NEW_RULE, _DEL_RULE = 32, 33
-_LOCAL_TABLE, _BEFORE_HOME = 255, 1
-_TO, _FROM, _PRIORITY, _PROTOCOL, _FROM_PORTS, _TO_PORTS = 1, 2, 6, 22, 23, 24
+_LOCAL_TABLE, _LOOK_UP, _GO_TO = 255, 1, 2
+_REPLIES, _DETOURS, _REQUESTS = range(TO_HOME - 3, TO_HOME)
+"""The priorities of the routing rules."""
+_TO, _FROM, _TARGET, _PRIORITY, _PROTOCOL, _FROM_PORTS, _TO_PORTS = 1, 2, 4, 6, 22, 23, 24
+_LAST_PORT = 65534
+"""The highest port that a routing rule can name."""
 _MOST = 128
 """The maximum number of the guest's ports that get a local shortcut."""
 _MOST_RANGES = 3
 """The maximum number of ephemeral port ranges whose replies take the shortcut."""
 
 
-def _shortcut(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
+def _shortcut(priority: int, protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
     """Return a routing rule that delivers matching packets locally, bypassing home. An empty ``to`` or ``source`` matches any address."""
     family = socket.AF_INET6 if loopback6.ADDRESS in (to, source) else socket.AF_INET
-    head = struct.pack("=8BI", family, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, 1, 0)
+    head = struct.pack("=8BI", family, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, _LOOK_UP, 0)
     ends = [attribute(kind, address) for kind, address in ((_TO, to), (_FROM, source)) if address]
-    fixed = attribute(_PRIORITY, struct.pack("=I", _BEFORE_HOME)) + attribute(_PROTOCOL, protocol)
-    return _NEW_RULE, REQUEST | ACK | CREATE | EXCLUSIVE, head + b"".join([*ends, fixed, *about])
+    return _rule(head, priority, protocol, *ends, *about)
+
+
+def _detours(family: int, own: list[tuple[int, int]]) -> list[Message]:
+    """Return the routing rules that send TCP from ports other than ``own`` through home.
+
+    Replies to those ports take no shortcut, and home would reset a connection whose SYN it has not seen.
+    """
+    head, target = struct.pack("=8BI", family, 0, 0, 0, 0, 0, 0, _GO_TO, 0), attribute(_TARGET, struct.pack("=I", TO_HOME))
+    others = portset.ranges(portset.of([(1, _LAST_PORT)]) & ~portset.of(own))
+    return [_rule(head, _DETOURS, _TCP, target, attribute(_FROM_PORTS, struct.pack("=HH", *ports))) for ports in others]
+
+
+def _rule(head: bytes, priority: int, protocol: bytes, *fields: bytes) -> Message:
+    fixed = attribute(_PRIORITY, struct.pack("=I", priority)) + attribute(_PROTOCOL, protocol)
+    return _NEW_RULE, REQUEST | ACK | CREATE | EXCLUSIVE, head + b"".join([fixed, *fields])
 
 
 def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
@@ -41,7 +59,7 @@ def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
     """
     protocol, _, place = kept.partition(" ")
     address, _, port = place.rpartition(":")
-    if protocol not in _PROTOCOLS or not port.isdigit() or int(port) >= 1 << 16:
+    if protocol not in _PROTOCOLS or not port.isdigit() or int(port) > _LAST_PORT:
         return []
     try:
         there = loopback6.ADDRESS if address == "::1" else socket.inet_aton(address) if address else b""
@@ -50,7 +68,9 @@ def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
     number = struct.pack("=HH", int(port), int(port))
     back = (attribute(_FROM_PORTS, number) + attribute(_TO_PORTS, struct.pack("=HH", *ports)) for ports in own)
     kind = _PROTOCOLS[protocol]
-    return [_shortcut(kind, there, attribute(_TO_PORTS, number)), *(_shortcut(kind, b"", ports, source=there) for ports in back)]
+    detours = _detours(socket.AF_INET6 if address == "::1" else socket.AF_INET, own) if kind == _TCP else []
+    replies = (_shortcut(_REPLIES, kind, b"", ports, source=there) for ports in back)
+    return [*detours, _shortcut(_REQUESTS, kind, there, attribute(_TO_PORTS, number)), *replies]
 
 
 class CellRules:

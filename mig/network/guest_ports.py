@@ -154,6 +154,7 @@ class GuestPorts:
             self._unread = None
             busy = {"tcp": portset.of(report.tcp), "udp": portset.of(report.udp)}
             self.kept.release(busy)
+            self.kept.release_unused(busy["tcp"] | portset.of_ports(port for _, port in self._locks))
             if release and portset.of(report.pool) == self._lease.lent:
                 self._lease.release(busy["tcp"] | busy["udp"])
         self.adjust()

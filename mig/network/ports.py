@@ -69,6 +69,8 @@ class ReservedPorts:
         self._freed: list[Endpoint] = []
         self._locks: dict[Local, socket.socket] = {}
         """The TCP ports that the guest has only bound, unless it has another placeholder there."""
+        self._in_use: set[int] = set()
+        """The ports of the placeholders that receive nothing, if the guest's last report had them or it has connected since."""
 
     def __len__(self) -> int:
         return len(self._all)
@@ -115,14 +117,18 @@ class ReservedPorts:
         except OSError as e:
             log.warning("%s port %d is bound on the guest's host, but cannot be bound at home: %s", protocol.upper(), local[1], e.strerror)
             return False
+        if protocol == "tcp" and not listens:
+            self._in_use.add(local[1])  # a short connection is in no report
         return True
 
     def _take(self, place: Endpoint) -> None:
-        if place in self._all:
+        if place in self._all or (not _receives(place) and self._covering(place.protocol, place.address)):
             return
         tcp, v6 = place.protocol == "tcp", ":" in place.address[0]
         for local in [local for local in self._locks if tcp and local[1] == place.address[1]]:
             self._locks.pop(local).close()
+        if tcp and place.listens:
+            self._release_unlistened({place.address[1]})  # the guest may have bound the socket at home
         kind = socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM, 0
         s = self._sender().sockets(kind)[0] if place.listens or not tcp else socket.socket(*kind)
         try:
@@ -161,6 +167,18 @@ class ReservedPorts:
         for place in [p for p in self._all if (p.protocol, p.address[1]) in closed]:
             self._all.pop(place).close()
 
+    def release_unused(self, used: int) -> None:
+        """Release the TCP ports of closed clients and locks. ``used`` is the bit set of the ports that the guest reports.
+
+        A port that was never reported stays reserved, because reports omit sockets that are only bound and allow reuse.
+        """
+        before, self._in_use = self._in_use, {p.address[1] for p in self._all if not _receives(p) and used >> p.address[1] & 1}
+        self._release_unlistened(before - self._in_use)
+
+    def _release_unlistened(self, ports: Container[int]) -> None:
+        for place in [p for p in self._all if not _receives(p) and p.address[1] in ports]:
+            self._all.pop(place).close()
+
     def have(self, place: Bound, bound: Container[Bound]) -> bool:
         """Reserve ``place``, one of the guest's bindings ``bound``; return False if another program at home has it."""
         protocol, address, port = place
@@ -173,9 +191,9 @@ class ReservedPorts:
                 if e.errno != errno.EADDRINUSE:
                     log.warning("%s port %d is not reserved for the guest: %s", protocol.upper(), port, e)
                     break
-                # the guest may have bound the port anew at another address, or listens where it was only bound
+                # the guest may have bound the port anew at another address
                 ours = [(p, s) for p, s in self._all.items() if (p.protocol, p.address[1]) == (protocol, port)]
-                stale = [p for p, s in ours if not _receives(p) or any((protocol, a, port) not in bound for a in _addresses(p, s))]
+                stale = [p for p, s in ours if any((protocol, a, port) not in bound for a in _addresses(p, s))]
                 if last or not stale:
                     return False
                 for p in stale:
@@ -190,10 +208,14 @@ class ReservedPorts:
 
     def sockets(self, question: Question) -> list[socket.socket]:
         """Return the placeholder sockets that a packet to this endpoint may reach."""
-        protocol, (address, port) = question
+        return [self._all[p] for p in self._covering(*question) if _receives(p)]
+
+    def _covering(self, protocol: str, local: Local) -> list[Endpoint]:
+        """Return the placeholders that are bound to this address and port, or to a wildcard address there."""
+        address, port = local
         wanted = {address, "::" if ":" in address else "0.0.0.0"}
-        here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol and _receives(p))
-        return [s for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
+        here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol)
+        return [p for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
 
     def ports(self, protocol: str) -> set[int]:
         """Return the ports at which the guest accepts connections or datagrams."""
@@ -250,7 +272,7 @@ class ReservedPorts:
             s.close()
         self._all.clear()
         self.lock(())
-        self._freed = []
+        self._freed, self._in_use = [], set()
 
 
 def _lock(address: str, port: int) -> socket.socket:

@@ -206,6 +206,46 @@ def test_it_speaks_and_hears_as_at_home(lab: Any, outsider: Outsider, guest: Ser
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(("family", "address", "port"), [("AF_INET", "127.0.0.1", 65535), ("AF_INET", "", 0), ("AF_INET6", "::1", 0)])
+def test_a_bound_socket_connects_to_the_guest_s_own_listener(guest: Servant, family: str, address: str, port: int) -> None:
+    """Home must see both directions of the connection, or neither."""
+    guest.do(f"""
+listener = socket.create_server(({address!r}, {port}), family=socket.{family})
+def bound(port):
+    (s := socket.socket(socket.{family})).bind(({address!r}, port))
+    return s
+def exchange(client):
+    client.settimeout(60)
+    client.connect(listener.getsockname())
+    with client, listener.accept()[0] as server:
+        return client.send(b'a'), server.recv(9), server.send(b'b'), client.recv(9)
+from_home = bound(0)
+""")
+    guest.move("n2")
+    for client in ("from_home", f"bound({next(_ports)})", "bound(0)"):
+        assert guest.ask(f"exchange({client})") == (1, b"a", 1, b"b")
+
+
+@pytest.mark.thorough
+def test_a_socket_that_was_bound_at_home_connects_listens_and_frees_its_port(lab: Any, guest: Servant, at_home: Servant) -> None:
+    service, client, server, lock, later = (next(_ports) for _ in range(5))
+    at_home.do(f"say_back({service})")
+    guest.do(f"bound = {{port: socket.socket() for port in {client, server, lock}}}; [s.bind(('', port)) for port, s in bound.items()]")
+    guest.move("n2")
+    guest.do(f"c = bound[{client}]; c.settimeout(60); c.connect(('127.0.0.1', {service}))")
+    assert guest.ask("c.recv(99), c.recv(99)") == (b"127.0.0.1", b"")
+    assert guest.ask(f"bound[{server}].listen(), socket.create_connection(('127.0.0.1', {server}), 60).send(b'x')") == (None, 1)
+    guest.do(f"say_back({later})")
+    lab.wait_for(lambda: any(f"tcp {later}" in g["ports"] for g in lab.guests("n1")), "home has had a report of its ports")
+    for port in (lock, client):
+        take = f"trying(lambda: socket.socket().bind(('', {port})))"
+        assert at_home.ask(take) == "OSError"
+        guest.do(f"bound[{port}].close()")
+        lab.wait_for(lambda take=take: at_home.ask(take) is None, f"port {port} is free")
+    assert guest.end() == 0
+
+
+@pytest.mark.thorough
 def test_home_s_new_address_is_the_guest_s(lab: Any, outsider: Outsider, guest: Servant) -> None:
     """As in another Wi-Fi, or when a VPN begins."""
     port = next(_ports)
