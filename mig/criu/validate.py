@@ -80,7 +80,7 @@ class Agreement:
 def warm_up() -> None:
     """Import what :func:`objections` and CRIU's RPC need, so that no import happens during the pause. Raises ``ImportError``."""
     layout.rpc()
-    for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap", "remap_file_path"):
+    for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap", "remap_file_path", "sk_packet"):
         layout.image(name)
     warmup.made()
 

@@ -22,6 +22,7 @@ from mig.criu import (
     features,
     hide_memory,
     images,
+    in_flight,
     io_uring,
     layout,
     links,
@@ -305,6 +306,8 @@ class SourceBase(Freezer):
         process_attrs.add_keys(self.img, self.forgotten, self.targets)
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()
+        if reasons := in_flight.reasons(self.img, {e.key for e in self.facts.externals}):
+            raise Changed("it has descriptors in flight", reasons=reasons, hint="try again when they have been received, or run it at home")
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 

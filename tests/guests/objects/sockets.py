@@ -34,7 +34,7 @@ def seqpacket_pair() -> Stops:
     return _pair(socket.SOCK_SEQPACKET)
 
 
-@moves("descriptors in flight on a unix socket (SCM_RIGHTS)")
+@moves("descriptors in flight on a unix socket (SCM_RIGHTS) that the tree also has open")
 def passed_descriptors() -> Stops:
     a, b = socket.socketpair()
     r, w = os.pipe()
@@ -46,6 +46,21 @@ def passed_descriptors() -> Stops:
         os.write(fds[0], b"through it")
         os.close(fds[0])
         same(os.read(r, 99), b"through it")
+
+
+@moves("both ends of a pipe, or an eventfd, that exist only in flight; for other objects see [Limits](limits.md#during-a-move)")
+def parked_descriptors() -> Stops:
+    a, b = socket.socketpair()
+    fds = [*os.pipe(), os.eventfd(5)]
+    while True:
+        os.write(fds[1], b"unread")
+        socket.send_fds(a, [b"take"], fds)
+        for fd in fds:
+            os.close(fd)
+        yield
+        fds = socket.recv_fds(b, 99, 9)[1]
+        same((os.read(fds[0], 99), os.eventfd_read(fds[2])), (b"unread", 5))
+        os.eventfd_write(fds[2], 5)
 
 
 @moves("unix socket of which one direction is shut down, and one whose peer has closed")

@@ -1,0 +1,29 @@
+"""A descriptor that exists only in a unix socket's queue is invisible to the inspection of a process."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME
+from tests.support.lab.helpers import servant
+
+pytestmark = pytest.mark.thorough
+
+PIPE = "fd, w = os.pipe()", "a pipe", "os.write(w, b'x'), os.read(fd, 9)", (1, b"x")
+DIRECTORY = "fd = os.open('/etc', os.O_RDONLY)", "/etc", "'passwd' in os.listdir(fd)", True
+
+
+@pytest.mark.parametrize(("source", "case"), [(HOME, PIPE), ("n3", DIRECTORY)], ids=["pipe", "directory on a host"])
+def test_a_move_fails_until_it_is_received(lab: LabUnderTest, source: str, case: tuple[str, str, str, object]) -> None:
+    create, what, use, result = case
+    with servant(lab) as s:
+        if source != HOME:
+            s.move(source)
+        s.do(f"import socket; a, b = socket.socketpair(); {create}; a.send(bytes(5000)); socket.send_fds(a, [b'x'], [fd]); os.close(fd)")
+        moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
+        assert moved.returncode == 4 and f"it has sent {what} through a unix socket" in moved.stderr, moved
+        s.do("b.recv(5000, socket.MSG_WAITALL); (fd,) = socket.recv_fds(b, 1, 1)[1]")
+        s.move("n2")
+        assert s.ask(use) == result
+        assert s.end() == 0
