@@ -7,6 +7,7 @@ but without the search for outside processes that share them (:mod:`mig.inspect.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from collections.abc import Collection, Iterable, Mapping
 
@@ -50,5 +51,7 @@ def has_lost_peer(root: int, targets: procfs.Targets, sockets: set[str]) -> bool
 
 
 def _member(pid: int, fds: Iterable[int], diag: UnixDiag, *, guest: bool) -> Member:
-    files = (process.open_file(pid, procfs.descriptor(pid, fd), diag, guest=guest) for fd in fds)
-    return Member(procfs.inner(pid), procfs.comm(pid), files=tuple(f for f in files if f is not None and not f.rdev))
+    opened = (process.open_file(pid, procfs.descriptor(pid, fd), diag, guest=guest) for fd in fds)
+    files = tuple(f for f in opened if f is not None and not f.rdev)
+    mappings = process.mappings(pid, procfs.shared_maps(pid)) if any(f.flags & os.O_DIRECT for f in files) else ()
+    return Member(procfs.inner(pid), procfs.comm(pid), files=files, mappings=tuple(mappings))

@@ -96,3 +96,4 @@ def of_descriptor(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obsta
     else:
         yield from files.opened(scene, m, f)
         yield from locks.opened(m, f)
+        yield from memory.direct_io(m, f)

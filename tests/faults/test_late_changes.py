@@ -111,6 +111,13 @@ def test_no_checkpoint_is_kept_with_outdated_flags(lab: LabUnderTest, faults: Fa
 
 
 @pytest.mark.thorough
+def test_direct_aio_is_refused(lab: LabUnderTest, faults: Faults, guest: Servant) -> None:
+    change = "libc.syscall(206, 4, ctypes.byref(L(0))); os.open('/usr/bin/env', os.O_RDONLY | os.O_DIRECT)"  # io_setup
+    moved = migrate_during(faults, guest, change)
+    assert "has /usr/bin/env open for direct I/O" in moved.stderr and moved.returncode == 3, moved
+
+
+@pytest.mark.thorough
 def test_a_rebuilt_library_moves(faults: Faults, guest: Servant) -> None:
     load = "shutil.copy('/lib/x86_64-linux-gnu/{}.so.1', name); library = ctypes.CDLL(name)".format
     guest.do(f"import _ctypes; name = steps + '/library'; {load('libanl')}")

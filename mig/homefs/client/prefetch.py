@@ -21,7 +21,7 @@ MOST = 32 << 20
 
 NAMES = 1000
 """Maximum number of paths to look up in advance."""
-_OWN = ("/dev/", "/proc/", "/.cell/", "/memfd:", "/SYSV")
+_OWN = ("/dev/", "/proc/", "/.cell/", "/memfd:", "/SYSV", "/[aio] ")
 """Path prefixes that a cell does not get from home."""
 
 Pieces = list[tuple[str, list[tuple[int, int]]]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 
 from mig.inspect.against.files import GPU_PATHS, ghost_limit
@@ -12,7 +13,7 @@ SECRETMEM = 0x5345434D
 """The statfs(2) f_type of memfd_secret(2) files."""
 MAX_ADDRESS_SPACE = 80 << 40
 """CRIU needs a free range as large as all of a process's private areas, and its own mappings leave none above 85 TiB."""
-_SECRET = "/secretmem (deleted)"
+_SECRET, _AIO_RING = "/secretmem (deleted)", "/[aio] (deleted)"
 
 KINDS = {
     "shared-memory": Kind(
@@ -40,6 +41,11 @@ KINDS = {
         "turn off its zero-copy receive, or run it at home",
         "CRIU takes each mapped socket for a packet socket, and aborts on one for TCP.",
     ),
+    "direct-aio": Kind(
+        "{who} uses asynchronous I/O (libaio) and has {what} open for direct I/O ({fd})",
+        "turn off its O_DIRECT or its native AIO, wait until it has closed that file, or run it at home",
+        "The disk fills its buffers even while it is frozen, and the kernel does not show which requests are outstanding.",
+    ),
     "address-space": Kind(
         "{who} has reserved {what} TiB of address space",
         "run it at home",
@@ -65,6 +71,12 @@ def memfd(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("secret-memory", m, fd=f.fd)
     elif others := scene.held.get(f.target) or scene.mapped.get(f.place):
         yield Obstacle("shared-memory", m, f.target, named(others), f.fd)
+
+
+def direct_io(m: Member, f: OpenFile) -> Iterator[Obstacle]:
+    """Yield an obstacle for a file on which requests of io_submit(2) may be outstanding. Buffered ones end within that call."""
+    if f.flags & os.O_DIRECT and any(v.path == _AIO_RING for v in m.mappings):
+        yield Obstacle("direct-aio", m, f.target, fd=f.fd)
 
 
 def mapped(scene: TreeSnapshot, m: Member, v: Mapping) -> Iterator[Obstacle]:

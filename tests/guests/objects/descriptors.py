@@ -207,6 +207,35 @@ def _ring(flags: int) -> tuple[int, ctypes.Array[ctypes.c_char], ctypes.Array[ct
     return fd, areas[0], areas[1], sq, cq
 
 
+@moves("AIO context (io_setup(2)) for buffered files, with results that were not fetched")
+def aio() -> Stops:
+    context, fd = _aio_context(), os.open(f"{directory()}/f", os.O_RDWR | os.O_CREAT)
+    data, result = ctypes.create_string_buffer(b"written", 7), ctypes.create_string_buffer(32)
+    done = 0
+    while True:
+        request = ctypes.create_string_buffer(struct.pack("Q8xHHIQQq16x", 7000 + done, 1, 0, fd, ctypes.addressof(data), 7, 7 * done))
+        same(syscall(209, context, 1, ctypes.byref(ctypes.c_void_p(ctypes.addressof(request)))), 1)  # io_submit, of a pwrite
+        yield
+        same(syscall(208, context, 1, 1, result, 0), 1)  # io_getevents
+        same(struct.unpack_from("Q8xq", result), (7000 + done, 7))
+        done += 1
+        same(os.pread(fd, 999, 0), b"written" * done)
+
+
+@refused("AIO context beside a file that is open with O_DIRECT", "direct-aio")
+def direct_aio() -> Stops:
+    _aio_context()
+    os.open("/usr/bin/env", os.O_RDONLY | os.O_DIRECT)
+    while True:
+        yield
+
+
+def _aio_context() -> int:
+    context = ctypes.c_long(0)
+    syscall(206, 4, ctypes.byref(context))  # io_setup
+    return context.value
+
+
 @refused("userfaultfd", "kernel-object", root=True)
 def userfaultfd() -> Stops:
     syscall(323, 0)
