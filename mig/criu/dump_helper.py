@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import paths, process_names, wire
+from mig.channels.pty_queues import Overflow
 from mig.criu import hide_memory, images, imports, layout, mapped_names, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_sandbox import HiddenSandbox
@@ -265,7 +266,9 @@ def main() -> None:
             error = e if isinstance(e, MigError) else MigError(f"the dump helper failed: {e}")
             try:
                 first, killed = getattr(e, "first_error", ""), isinstance(e, CriuKilled)
-                _send(sock, Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed))
+                loss = "a move or checkpoint has lost unread data of one of its own terminals" if isinstance(e, Overflow) else ""
+                why = Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed, loss=loss)
+                _send(sock, why)
             except ConnectionError:
                 pass  # nobody waits for the answer any more
 

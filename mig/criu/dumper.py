@@ -14,7 +14,7 @@ import socket
 from collections.abc import Awaitable, Collection
 from typing import Self
 
-from mig import spawn, timeouts, wire
+from mig import losses, spawn, timeouts, wire
 from mig.criu.log import CriuError, CriuKilled
 from mig.kernel.syscalls import FileIds
 from mig.messages.dump_helper import (
@@ -149,6 +149,8 @@ class Dumper:
             await self._wait_for_criu()
             raise CriuError("the dump helper ended without an answer") from e
         if failed := read(m, Failed):
+            if failed.loss:
+                losses.report(failed.loss)
             kind = CriuKilled if failed.killed else CriuError
             raise kind(failed.message, first_error=failed.first_error, reasons=failed.reasons, hint=failed.hint)
         return due.from_map(m)

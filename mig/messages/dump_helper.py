@@ -39,6 +39,8 @@ class Failed(Message, op="failed", by="the helper"):
     hint: str = ""
     killed: bool = False
     """Whether CRIU died in the middle of the dump."""
+    loss: str = ""
+    """What the process has lost, although it runs on."""
 
 
 @record(frozen=True, kw_only=True)
