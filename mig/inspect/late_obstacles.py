@@ -12,7 +12,7 @@ import socket
 from collections.abc import Collection, Iterable, Mapping
 
 from mig.inspect import own_sockets, process, sysv
-from mig.inspect.against import ipc
+from mig.inspect.against import ipc, processes
 from mig.inspect.against.obstacle import Obstacle
 from mig.inspect.inet import extra_state
 from mig.inspect.reasons import of_descriptor, sentences
@@ -35,7 +35,7 @@ def reasons(root: int, targets: procfs.Targets, inet: Mapping[int, Inet], plain:
     used = {members[pid].pid: objects for pid, objects in sysv.used([root, *targets]).items() if pid in members}
     scene = TreeSnapshot(tuple(members.values()), own_sockets=guest or own_sockets.declared(root), by_hand=True, sysv=used)
     found = [o for m in scene.members for f in m.files for o in of_descriptor(scene, m, f) if o.kind not in _UNDECIDED]
-    found += [o for m in scene.members for o in ipc.objects(scene, m)]
+    found += [o for m in scene.members for o in (*ipc.objects(scene, m), *processes.threads(m))]
     for s in (s for ino, s in inet.items() if ino not in plain):
         if state := extra_state(s.sock, socket.IPPROTO_TCP if s.protocol == "tcp" else socket.IPPROTO_UDP):
             found.append(Obstacle("socket-state", members[s.pid], f"a {s.protocol.upper()} socket", state, s.fd))
@@ -54,4 +54,4 @@ def _member(pid: int, fds: Iterable[int], diag: UnixDiag, *, guest: bool) -> Mem
     opened = (process.open_file(pid, procfs.descriptor(pid, fd), diag, guest=guest) for fd in fds)
     files = tuple(f for f in opened if f is not None and not f.rdev)
     mappings = process.mappings(pid, procfs.shared_maps(pid)) if any(f.flags & os.O_DIRECT for f in files) else ()
-    return Member(procfs.inner(pid), procfs.comm(pid), files=files, mappings=tuple(mappings))
+    return Member(procfs.inner(pid), procfs.comm(pid), files=files, mappings=tuple(mappings), lone_thread=process.lone_thread(pid))

@@ -54,6 +54,7 @@ def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDi
         threads=status.threads,
         tracer=0 if guest and status.tracer == os.getpid() else status.tracer,  # a keeper detaches before a dump
         kernel_thread=st.is_kernel_thread,
+        exit_signal=st.exit_signal,
         address_space=0 if at_exec else int(status.fields.get("VmSize", "0").split()[0]) << 10,
     )
     if st.is_kernel_thread or st.state in "ZX" or pid == 1:
@@ -76,6 +77,7 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
             "role": _role(pid, exe, base.comm),
             "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
             "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
+            "lone_thread": lone_thread(pid) if base.threads > 1 else 0,
             "exe": exe,
             "exe_ghost": ghost,
             "exe_set_id": set_id,
@@ -233,6 +235,16 @@ def _shares(pid: int, ppid: int, what: int) -> str:
     except OSError:
         pass  # the parent is gone or not ours to look at
     return ""
+
+
+def lone_thread(pid: int) -> int:
+    """Return the innermost ID of a thread that does not share the working directory and descriptors of process ``pid``, or 0."""
+    for tid in procfs.threads(pid):
+        with contextlib.suppress(ProcessLookupError):
+            is_apart = tid != pid and (libc.kcmp(pid, tid, libc.KCMP_FS) or libc.kcmp(pid, tid, libc.KCMP_FILES))
+            if is_apart and not (procfs.stat(pid, tid).is_exiting or procfs.stat(pid).is_exiting):  # an exiting thread has neither
+                return procfs.inner(pid, tid)
+    return 0
 
 
 def _is_sealed(path: str) -> bool:

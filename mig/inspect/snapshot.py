@@ -6,6 +6,7 @@ PIDs here are the guest's own, which are those at home. On a host they are read 
 from __future__ import annotations
 
 import os
+import signal
 from dataclasses import field
 from functools import cached_property
 
@@ -101,6 +102,8 @@ class Member:
     role: str = ""  # one of our own processes: omdiscd, agent, keeper, criu, moslab, deputy
     shut_in: str = ""  # its sandbox: "Landlock", or "seccomp" if the filter would kill a deputy
     shares_directory_with: str = ""  # "comm (pid)" of its parent, if what one does by chdir(2) moves both (CLONE_FS)
+    lone_thread: int = 0  # a thread with a working directory or descriptor table of its own (unshare(2))
+    exit_signal: int = signal.SIGCHLD  # what its parent gets when it exits
     borrows_memory_of: str = ""  # "comm (pid)" of the process whose address space it shares (vfork)
     exe: str = ""
     exe_ghost: int = 0  # bytes on disk of a deleted executable

@@ -79,6 +79,7 @@ class Stat(NamedTuple):
     blocked: int
     processor: int
     cminflt: int
+    exit_signal: int
 
     @property
     def is_fork(self) -> bool:
@@ -96,7 +97,7 @@ class Stat(NamedTuple):
         return bool(self.flags & 0x00000004)
 
 
-_STAT_NUMBERS = itemgetter(*(field - 3 for field in (4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 17, 19, 20, 22, 23, 24, 31, 32, 39, 11)))
+_STAT_NUMBERS = itemgetter(*(field - 3 for field in (4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 17, 19, 20, 22, 23, 24, 31, 32, 39, 11, 38)))
 """Selects the fields of :class:`Stat` from ``ppid`` on, by their numbers in proc_pid_stat(5)."""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 
 from mig.inspect.against.files import GHOST_LIMIT
@@ -69,6 +70,16 @@ KINDS = {
         "run it at home",
         "CRIU cannot recreate processes that share these (clone(2) with CLONE_FS). Threads may.",
     ),
+    "lone-thread": Kind(
+        "thread {what} of {who} has a working directory or descriptors of its own",
+        "wait until that thread has exited, or run it at home",
+        "CRIU would give it those of the main thread (unshare(2) with CLONE_FS or CLONE_FILES).",
+    ),
+    "exit-signal": Kind(
+        "{who} does not send SIGCHLD to its parent when it exits",
+        "wait until it has exited, or run it at home",
+        "CRIU would recreate it as an ordinary child (clone(2)), and its parent would wait for the wrong signal.",
+    ),
     "sandbox": Kind(
         "{who} is sandboxed by {what}",
         "run it at home, or without its sandbox",
@@ -114,6 +125,9 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("vfork", m, m.borrows_memory_of)
     elif m.shares_directory_with and m is not scene.root:
         yield Obstacle("shared-directory", m, m.shares_directory_with)
+    elif m.exit_signal != signal.SIGCHLD and m is not scene.root:
+        yield Obstacle("exit-signal", m)
+    yield from threads(m)
     if m.shut_in and (m.shut_in != "seccomp" or m is scene.root):
         yield Obstacle("sandbox", m, m.shut_in)
     if m.exe_ghost > GHOST_LIMIT:
@@ -122,3 +136,9 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("outside-session", m)
     elif m.sid != scene.root.sid and m.sid not in scene.pids | scene.orphan_sessions:
         yield Obstacle("foreign-session", m, str(m.sid))
+
+
+def threads(m: Member) -> Iterator[Obstacle]:
+    """Yield an obstacle for a thread whose own state CRIU would replace by the main thread's."""
+    if m.lone_thread:
+        yield Obstacle("lone-thread", m, str(m.lone_thread))

@@ -302,6 +302,35 @@ def restartable_sequences() -> Stops:
         os.sched_setaffinity(0, before)
 
 
+def _lone_thread(flag: int) -> Stops:
+    ready = threading.Event()
+    threading.Thread(target=lambda: (call("unshare", flag), ready.set(), time.sleep(10000)), daemon=True).start()
+    ready.wait()
+    while True:
+        yield
+
+
+@refused("thread with its own working directory (unshare(2), CLONE_FS)", "lone-thread")
+def thread_directory() -> Stops:
+    return _lone_thread(0x200)
+
+
+@refused("thread with its own descriptors (unshare(2), CLONE_FILES)", "lone-thread")
+def thread_descriptors() -> Stops:
+    return _lone_thread(0x400)
+
+
+@refused("child with another exit signal than SIGCHLD (clone(2))", "exit-signal")
+def exit_signal() -> Stops:
+    if not syscall(56, signal.SIGURG, 0, 0, 0, 0):
+        os.closerange(0, 1024)
+        prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+        while True:
+            time.sleep(1000)
+    while True:
+        yield
+
+
 @refused("process whose main thread has exited", "dead-leader")
 def dead_leader() -> Stops:
     """A child: this one has to answer."""
