@@ -92,6 +92,8 @@ class DestinationKeeper(PreparingKeeper):
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
         if not head.keeps_datagrams and start is None and self.facts.connected and sockets.has_udp(self.guest.pids()):
             self.network.warn(drops.OLDER_NODE)
+        if head.lacking and self.settings.has_futexes:
+            await asyncio.to_thread(self.settings.fault_in_futexes, self.guest.pids())
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
         await reach(Fault.AT_BARRIER)
         await self._send(ready)

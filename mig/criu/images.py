@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
-from mig.criu import layout
+from mig.criu import layout, timers
 from mig.kernel.procfs import read
 from mig.kernel.ptrace import STOP_SIGNALS
 from mig.records import record
@@ -194,12 +194,14 @@ def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]]
     * ``builds`` adds the build IDs of mapped files (:mod:`mig.criu.build_ids`), which the restore verifies.
     * Sizes are removed, because CRIU would refuse a file that has grown or shrunk meanwhile.
     * Listening Unix sockets are put first, or CRIU does not find the peer of a connection that waits to be accepted.
+    * Timers are corrected (:mod:`mig.criu.timers`).
     """
     path = Path(img_dir) / "files.img"
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     held = held_files(img_dir)
     plain, unix = [e for e in entries if e.HasField("reg")], [e for e in entries if e.HasField("usk")]
     changed = _forget_sizes(held, plain) | _open_as_paths(held, plain) | _detach_external_peers(unix) | _add_builds(plain, builds or {})
+    changed |= timers.correct_files(entries)
     listening = [e for e in unix if e.usk.state == TCP_LISTEN]
     if listening and entries[: len(listening)] != listening:
         entries = [*listening, *(e for e in entries if not (e.HasField("usk") and e.usk.state == TCP_LISTEN))]
@@ -209,6 +211,17 @@ def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]]
     named = [e.usk for e in unix if not e.usk.deleted]
     names = [(name_of(usk.name_dir), os.fsdecode(usk.name.removesuffix(b"\0"))) for usk in named]
     return sorted({os.path.join(directory or "/", name) for directory, name in names if name and name[0] != "\0"})
+
+
+def carry_cores(img_dir: str | os.PathLike[str]) -> dict[int, Any]:
+    """Correct the timers in the core images (:mod:`mig.criu.timers`), and return each thread's image by its TID."""
+    cls, cores = layout.image("core").core_entry, {}
+    for path in of_kind(img_dir, "core"):
+        magic, (core,) = read_entries(path, cls)
+        if core.HasField("tc") and timers.correct_core(core):
+            write_entries(Path(path), magic, [core])
+        cores[int(os.path.basename(path)[len("core-") : -len(".img")])] = core
+    return cores
 
 
 def _add_builds(entries: Iterable[Any], builds: Mapping[str, list[int]]) -> bool:

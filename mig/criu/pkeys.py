@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import errno
 import mmap
-import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from mig.criu import images, layout
 from mig.criu.hide_memory import Area
@@ -43,23 +43,15 @@ def _rights(pkru: int, key: int) -> int:
     return pkru >> 2 * key & 3
 
 
-def allocated(img_dir: str) -> dict[int, set[int]]:
-    """Return the keys that the threads' registers in the images reveal, by process. Most processes have none, and are omitted."""
-    threads = {}
-    for path in images.of_kind(img_dir, "core"):
-        if keys := changed_keys(_read_pkru(path)):
-            threads[int(os.path.basename(path)[len("core-") : -len(".img")])] = keys
+def allocated(img_dir: str, cores: Mapping[int, Any]) -> dict[int, set[int]]:
+    """Return the keys that the registers in the threads' images ``cores`` reveal, by process. Most have none, and are omitted."""
+    threads = {tid: keys for tid, core in cores.items() if (keys := changed_keys(pkru_of(core)))}
     tree = images.read_entries(Path(img_dir, "pstree.img"), layout.image("pstree").pstree_entry)[1] if threads else []
     return {p.pid: keys for p in tree if (keys := set[int]().union(*(threads.get(tid, ()) for tid in p.threads)))}
 
 
-def pkru_of(img_dir: str, tid: int) -> int:
-    """Return a thread's PKRU register in the images."""
-    return _read_pkru(f"{img_dir}/core-{tid}.img")
-
-
-def _read_pkru(core_image: str) -> int:
-    _, (core,) = images.read_entries(core_image, layout.image("core").core_entry)
+def pkru_of(core: Any) -> int:
+    """Return the PKRU register in a thread's core image."""
     return int(next(iter(core.thread_info.fpregs.xsave.pkru), _INITIAL_PKRU)) & 0xFFFFFFFF
 
 

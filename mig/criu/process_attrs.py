@@ -7,9 +7,10 @@ default are sent, which usually means none. Most can be set from outside; the re
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import field
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,7 @@ class Setting(Mapped):
     io: int = 0  # as ioprio_get(2) tells it
     slack: int = SLACK  # ns
     slice: int = 0  # ns of the scheduler's; 0: the ordinary one
+    futexes: list[int] = field(default_factory=list)  # addresses of the priority-inheriting futex call that it is in
     cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
     core: int = CORE
     personality: int = 0
@@ -155,6 +157,24 @@ class Settings:
             except OSError as e:  # an older kernel, or CPUs that are not there any more
                 log.warning("thread %d does not have all of its settings: %s", s.tid, e)
 
+    @property
+    def has_futexes(self) -> bool:
+        """Whether :meth:`fault_in_futexes` has anything to do."""
+        return any(s.futexes for s in self.came or [])
+
+    def fault_in_futexes(self, pids: Iterable[int]) -> None:
+        """Fetch the pages of the priority-inheriting futexes that the threads wait for. Blocks, and raises ``OSError``.
+
+        Those calls do not wait for a missing page. They fail with ``EFAULT``, and glibc then takes the mutex as locked.
+        """
+        for s, pid, _ in self._here(pids):
+            for address in s.futexes:
+                try:
+                    libc.process_vm_readv(pid, address, 4)
+                except OSError as e:
+                    if e.errno != errno.EFAULT:  # else it is not mapped, and the call fails as it would have
+                        raise
+
     def confine(self, allowed: set[int], *, keep: bool) -> None:
         """Bind all threads to the CPUs ``allowed`` at home. ``keep``: except those that are bound to some of them already."""
         cpus = sorted(allowed) if allowed < set(range(os.cpu_count() or 1)) else []
@@ -229,16 +249,23 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
     return all_of_them
 
 
-def add_keys(img_dir: str, settings: Iterable[Setting], pids: Iterable[int]) -> None:
+def add_futexes(settings: list[Setting], futexes: Mapping[int, list[int]]) -> None:
+    """Add the addresses ``futexes``, by in-cell TID, to ``settings``, creating entries as needed."""
+    settings += [Setting(tid) for tid in futexes.keys() - {s.tid for s in settings}]
+    for s in settings:
+        s.futexes = futexes.get(s.tid, [])
+
+
+def add_keys(img_dir: str, cores: Mapping[int, Any], settings: Iterable[Setting], pids: Iterable[int]) -> None:
     """Add what the images tell of protection keys to ``settings``, which have an entry for each of the frozen processes ``pids``."""
-    allocated = pkeys.allocated(img_dir)
+    allocated = pkeys.allocated(img_dir, cores)
     here = {procfs.inner(pid): pid for pid in pids} if allocated else {}
     for s in settings:
         s.keys = sorted(allocated.get(s.tid, ()))
         if s.keys and not s.keyed:  # it may have started since the survey
             s.keyed = pkeys.mappings(hide_memory.read_areas(here[s.tid]))
         if s.has_keys:
-            s.pkru = pkeys.pkru_of(img_dir, s.tid)
+            s.pkru = pkeys.pkru_of(cores[s.tid])
 
 
 def unlock(img_dir: str, settings: Iterable[Setting]) -> None:

@@ -1,8 +1,9 @@
-"""Whether an eventfd is a semaphore (EFD_SEMAPHORE), on kernels before 6.5, whose fdinfo does not say."""
+"""The eventfds that CRIU would restore wrongly: large counters, and semaphores, which fdinfo does not show before Linux 6.5."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from mig.kernel import libc, procfs
 
@@ -14,7 +15,16 @@ def first_semaphore(targets: procfs.Targets) -> tuple[int, int] | None:
 
     The processes must be frozen. Their counters are preserved.
     """
-    return next(((pid, fd) for pid, its in targets.items() for fd, to in its.items() if to == _TARGET and _is_semaphore(pid, fd)), None)
+    return _first(targets, _is_semaphore)
+
+
+def first_large(targets: procfs.Targets) -> tuple[int, int] | None:
+    """Return the PID and descriptor of an eventfd whose count does not fit the 32 bits with which CRIU recreates it, or None."""
+    return _first(targets, lambda pid, fd: int(procfs.descriptor(pid, fd).extra["eventfd-count"][0], 16) >> 32 > 0)
+
+
+def _first(targets: procfs.Targets, test: Callable[[int, int], bool]) -> tuple[int, int] | None:
+    return next(((pid, fd) for pid, its in targets.items() for fd, to in its.items() if to == _TARGET and test(pid, fd)), None)
 
 
 def _is_semaphore(pid: int, fd: int) -> bool:

@@ -297,6 +297,14 @@ def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:
     return _syscall("kcmp", NR_kcmp, pid1, pid2, type, idx1, idx2)
 
 
+def timerfd_gettime(fd: int) -> bytes:
+    """timerfd_gettime(2): the timer's ``struct itimerspec``."""
+    spec = ctypes.create_string_buffer(32)
+    if _libc.timerfd_gettime(fd, spec):
+        oserror("timerfd_gettime")
+    return spec.raw
+
+
 def clone3(*, pid: int = 0, cgroup: int = -1, sibling: bool = False) -> int:
     """Fork a child, and return like fork(2). The caller must have only one thread, because this skips all fork handlers.
 

@@ -11,7 +11,7 @@ import time
 from mig import losses, timeouts
 from mig.cpu import compatibility, frames, programs
 from mig.cpu.features import Abilities
-from mig.criu import vdso
+from mig.criu import timers, vdso
 from mig.deputy import restart_syscalls, short_writes
 from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MoveFailed
@@ -19,6 +19,7 @@ from mig.faults import Fault, reach
 from mig.inspect import backlog, device_users, faulted, sockets
 from mig.kernel import eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
+from mig.migration import unix_queues
 from mig.migration.comparisons import Comparisons
 from mig.migration.peer import Destination
 from mig.migration.sandboxed_source import SandboxedSource
@@ -38,6 +39,7 @@ class Freezer:
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
         self.calls: list[restart_syscalls.Call] = []
+        self.pi_futexes: dict[int, list[int]] = {}
         self.signals = DumpedSignals()
         self.inet: dict[int, inet.Inet] = {}
         """The tree's TCP and UDP sockets at the last scan, by inode."""
@@ -108,7 +110,7 @@ class Freezer:
                 waiting = await short_writes.freeze(self.group)
                 deadline = deadline or time.monotonic() + limit  # the first freeze may have waited as long for home
                 self._wait_for_exiting()
-                self.calls = restart_syscalls.interrupted(waiting)
+                self.calls, self.pi_futexes = restart_syscalls.interrupted(waiting), restart_syscalls.pi_futexes(waiting)
                 why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
                 comparing = Comparisons(filter(self.may_compare, waiting if self._renumbered and not why else ()), self.group)
                 if not why and not comparing:
@@ -164,6 +166,9 @@ class Freezer:
         if found := eventfd.first_semaphore(self.targets):  # before Linux 6.5 only a frozen process can be examined
             who = f"process {procfs.inner(found[0], found[0])}"
             raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
+        if found := eventfd.first_large(self.targets):
+            return f"process {procfs.inner(found[0])} has had a count of 2^32 or more in an eventfd (descriptor {found[1]})"
+        timers.count_expirations(self.targets)
         self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
         if self._renumbered and (compares := device_users.reasons(self.targets)):
             return compares[0]
@@ -186,11 +191,17 @@ class Freezer:
         if s.getsockopt(socket.SOL_SOCKET, sockets.SO_PEEK_OFF) >= 0:
             self._unix_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
         elif inet.has_error(s):
-            what = f"an unread error (ECONNRESET) of a unix socket, descriptor {fd} of process {procfs.inner(pid)}"
-            if self.may_wait():
-                self._unix_state = what
-            else:
-                self._warnings = [f"it had to move to {self.dest.node.name}, and gets end of file instead of {what}; {losses.RUN_AGAIN}"]
+            self._risk_unix_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
+        elif kind := unix_queues.unsaved(s):
+            self._risk_unix_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
+
+    def _risk_unix_state(self, state: str, pid: int, fd: int, result: str) -> None:
+        """Make the freeze wait until ``state`` has passed, or else keep a warning of the ``result`` for the arrival."""
+        what = f"{state}, descriptor {fd} of process {procfs.inner(pid)}"
+        if self.may_wait():
+            self._unix_state = what
+        else:
+            self._warnings.append(f"it had to move to {self.dest.node.name}, and {result} {what}; {losses.RUN_AGAIN}")
 
     def _wait_for_exiting(self) -> None:
         """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import select
 import socket
+import termios
 from collections.abc import Collection
 
 from mig.kernel import netlink
@@ -23,6 +25,8 @@ def not_now(its: Collection[Inet]) -> str:
             return f"a connection to port {s.local[1]} that it has not accepted yet"
         if s.protocol == "udp" and pending_errors.is_stuck(s):
             return f"an error at UDP port {s.local[1]} that it has not read yet"
+        if s.protocol == "udp" and _is_corked(s.sock):
+            return f"an incomplete datagram (MSG_MORE) at UDP port {s.local[1]}"
     for s, events in _readable(its):
         if events & select.POLLPRI or _is_before_mark(s.sock):
             return f"urgent data (MSG_OOB) from {s.peer} that it has not read yet"
@@ -51,6 +55,17 @@ def pull(its: Collection[Inet]) -> list[Inet]:
                     s.sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)  # sends the window update
                 behind.append(s)
     return behind
+
+
+def _is_corked(s: socket.socket) -> bool:
+    """Return whether a UDP socket holds the start of a datagram. Only then does the kernel ignore the invalid port of an empty send."""
+    if not any(fcntl.ioctl(s, termios.TIOCOUTQ, bytes(4))):
+        return False
+    try:
+        s.sendto(b"", socket.MSG_MORE | socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL, ("", 0))
+    except OSError:
+        return False
+    return True
 
 
 def _readable(its: Collection[Inet]) -> list[tuple[Inet, int]]:

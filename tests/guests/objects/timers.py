@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import queue
 import select
 import signal
 import struct
@@ -136,6 +137,39 @@ def cpu_timer() -> Stops:
         between(LONG - 900, left, LONG + 1)
 
 
+@moves("disarmed itimers of CPU time that have an interval")
+def disarmed_itimers() -> Stops:
+    kinds = signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
+    for k in kinds:
+        signal.setitimer(k, 0, LONG)
+    while True:
+        yield
+        same([signal.getitimer(k)[0] for k in kinds], [0, 0])
+
+
+@moves("POSIX timer of a thread's CPU time that signals that thread, as profilers use it")
+def thread_cpu_timer() -> Stops:
+    requests, spent = queue.SimpleQueue[None](), queue.SimpleQueue[float]()
+
+    def work() -> None:
+        timer = _timer(3, signal.SIGRTMIN + 5, 0, 4, threading.get_native_id())
+        call("timer_settime", timer, 0, _timespecs(0, LONG), None)
+        while True:
+            spent.put(0)
+            requests.get()
+            left, began = _left(timer)[1], time.thread_time()
+            while time.thread_time() < began + 0.03:
+                pass
+            spent.put(left - _left(timer)[1])
+
+    threading.Thread(target=work, daemon=True).start()
+    while True:
+        spent.get()
+        yield
+        requests.put(None)
+        between(0.025, spent.get(), LONG)
+
+
 def _timerfd(clock: int, flags: int, every: float, first: float) -> int:
     fd = call("timerfd_create", clock, os.O_NONBLOCK)
     call("timerfd_settime", fd, flags, _timespecs(every, first), None)
@@ -165,6 +199,34 @@ def timerfd_unread() -> Stops:
         same(select.select([fd], [], [], 0)[0], [fd])
         same(os.read(fd, 8), struct.pack("q", 1))
         os.close(fd)
+
+
+@moves("periodic timerfd with expirations that were not read")
+def timerfd_periodic() -> Stops:
+    while True:
+        fd = _timerfd(1, 0, 0.001, 0.001)
+        time.sleep(0.02)
+        yield
+        between(19, struct.unpack("q", os.read(fd, 8))[0], LONG * 1000)
+        same(select.select([fd], [], [], 60)[0], [fd])
+        os.close(fd)
+
+
+@moves("absolute timerfd, which does not expire early, or at all if it is disarmed")
+def timerfd_absolute() -> Stops:
+    while True:
+        deadlines = {(clock, flags): time.clock_gettime(clock) + LONG for clock, flags in ((0, 1), (1, 1), (7, 1), (0, 3))}
+        fds = {kind: _timerfd(*kind, 0, deadline) for kind, deadline in deadlines.items()}
+        disarmed = _timerfd(1, 1, 0, 0)
+        yield
+        same(select.select([disarmed], [], [], 0)[0], [])
+        for kind, fd in fds.items():
+            spec = ctypes.create_string_buffer(32)
+            call("timerfd_gettime", fd, spec)
+            seconds, ns = struct.unpack("16x2q", spec.raw)
+            between(-0.001, time.clock_gettime(kind[0]) + seconds + ns / 1e9 - deadlines[kind], 900)
+            os.close(fd)
+        os.close(disarmed)
 
 
 @moves("monotonic, boot and real-time clocks never go back")

@@ -1,0 +1,59 @@
+"""Find the messages in the queue of a frozen tree's unix socket that CRIU would not save as they are.
+
+CRIU takes an empty datagram for the end of the queue, and out-of-band data for ordinary data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+
+from mig.inspect.sockets import SO_PEEK_OFF
+from mig.network.sockets import unread
+
+_HAD_EMPTY = 0x6D696700
+"""The SO_MARK of a socket whose queue has had an empty datagram. A unix socket makes no other use of its mark."""
+_PEEK = socket.MSG_PEEK | socket.MSG_TRUNC | socket.MSG_DONTWAIT
+
+
+def unsaved(s: socket.socket) -> str:
+    """Return the kind of such a message in the queue of ``s``, or "". The socket must have no peek offset or pending error.
+
+    After this call a dump skips the empty datagrams, and saves those behind them. Raises ``OSError``.
+    """
+    if s.type == socket.SOCK_STREAM:
+        return "out-of-band data" if _has(s, select.POLLPRI) and not s.getsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE) else ""
+    # A peek with an offset passes over an empty datagram that has been peeked at, so a finding is kept until the queue is empty.
+    was_marked = s.getsockopt(socket.SOL_SOCKET, socket.SO_MARK) == _HAD_EMPTY
+    sizes = _sizes(s) if _has(s, select.POLLIN) and not s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) else []
+    has_empty = bool(sizes) and (was_marked or 0 in sizes)
+    if has_empty != was_marked:
+        with contextlib.suppress(PermissionError):  # without CAP_NET_ADMIN
+            s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _HAD_EMPTY if has_empty else 0)
+    return "an empty datagram" if has_empty else ""
+
+
+def _has(s: socket.socket, event: int) -> bool:
+    poll = select.poll()
+    poll.register(s, event)
+    return any(events & event for _, events in poll.poll(0))
+
+
+def _sizes(s: socket.socket) -> list[int]:
+    """Return the sizes of the queued datagrams. The first may be listed twice."""
+    sizes: list[int] = []
+    offset, scratch = 0, bytearray(1)
+    try:
+        while True:
+            if sizes:  # the first peek has no offset, so that it also finds an empty datagram that the program has peeked at
+                s.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, offset)
+            size = s.recv_into(scratch, 1, _PEEK)
+            if not size and s.type == socket.SOCK_SEQPACKET and _has(s, select.POLLRDHUP) and offset >= unread(s):
+                return sizes  # the end of file
+            offset += size if sizes else 0
+            sizes.append(size)
+    except BlockingIOError:
+        return sizes
+    finally:
+        s.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, -1)

@@ -1,0 +1,89 @@
+"""State that CRIU would lose without an error. It moves with the process, or the move fails and leaves it intact."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME
+from tests.support.lab.helpers import migrate, servant
+
+pytestmark = pytest.mark.thorough
+
+DATAGRAMS = "a, b = socket.socketpair(type=socket.SOCK_DGRAM); [a.send(m) for m in (b'first', b'', b'last')]"
+CORKED = """
+a, b = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
+b.bind(('127.0.0.1', 0)); a.connect(b.getsockname()); a.send(b'head', socket.MSG_MORE)
+"""
+URGENT = "a, b = socket.socketpair(); a.send(b'ab'); a.send(b'!', socket.MSG_OOB)"
+PASSING = {
+    "an empty datagram": (DATAGRAMS, "[b.recv(9) for _ in range(3)]", [b"first", b"", b"last"]),
+    "an incomplete datagram": (CORKED, "a.send(b'tail') and b.recv(99)", b"headtail"),
+    "out-of-band data": (URGENT, "b.recv(9, socket.MSG_OOB), b.recv(9)", (b"!", b"ab")),
+    "a count of 2^32": ("e = os.eventfd(0); os.eventfd_write(e, 2**40 + 3)", "os.eventfd_read(e)", 2**40 + 3),
+}
+
+
+@pytest.mark.parametrize("what", PASSING)
+def test_a_move_fails_until_it_has_passed(lab: LabUnderTest, what: str) -> None:
+    create, read, result = PASSING[what]
+    with servant(lab) as s:
+        s.do(f"import socket\n{create}")
+        moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
+        assert moved.returncode == 4 and what in moved.stderr, moved
+        assert s.ask(read) == result
+        s.move("n2")
+        assert s.end() == 0
+
+
+def test_a_return_home_loses_only_the_empty_datagram_and_warns(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do(f"import socket\n{DATAGRAMS}")
+        s.move("home")
+        assert s.ask("b.recv(9), b.recv(9)") == (b"first", b"last")
+        s.end()
+        assert "an empty datagram" in s.last_words()
+
+
+WAITER = """
+import threading
+SYS_FUTEX, LOCK_PI, UNLOCK_PI = 202, 128 | 6, 128 | 7
+memory = mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE)
+memory.write(b'\\1' * len(memory))
+word, results = ctypes.c_int.from_buffer(memory, 40 << 20), []
+def futex(op):
+    return ctypes.CDLL(None).syscall(SYS_FUTEX, ctypes.byref(word), op, 0, None)
+word.value = 0
+futex(LOCK_PI)
+(waiter := threading.Thread(target=lambda: results.append(futex(LOCK_PI)), daemon=True)).start()
+while word.value > 0:  # until FUTEX_WAITERS is set
+    time.sleep(0.01)
+"""
+
+
+def test_a_thread_keeps_waiting_for_a_priority_inheriting_futex(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(WAITER)
+        for to in ("n2", "n3"):
+            assert migrate(lab, s.pid, to, mode="post-copy")["mode"] == "post-copy"
+        assert s.ask("list(results), futex(UNLOCK_PI), waiter.join(), results") == ([], 0, None, [0])
+
+
+TYPIST = """
+import termios
+master, slave = os.openpty()
+modes = termios.tcgetattr(slave)
+modes[3] &= ~termios.ECHO
+termios.tcsetattr(slave, termios.TCSANOW, modes)
+os.write(master, b''.join(b'line %d\\r' % n for n in range(1200)))
+"""
+
+
+def test_a_terminal_keeps_the_input_that_its_line_discipline_has_no_room_for(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(TYPIST)
+        for to in ("n2", "home"):
+            s.move(to)
+        assert s.ask("[os.read(slave, 99) for _ in range(1200)]") == [b"line %d\n" % n for n in range(1200)]
+        assert s.end() == 0
