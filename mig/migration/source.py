@@ -31,16 +31,15 @@ from mig.criu import (
     unix_ends,
     unlinked,
     vdso,
-    warmup,
 )
 from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
 from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
-from mig.deputy import restart_syscalls, short_writes
+from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
 from mig.homefs.client.prefetch import Pieces
-from mig.inspect import backlog, faulted, late_obstacles, shm, sockets
+from mig.inspect import backlog, faulted, late_obstacles, shm
 from mig.inspect.late_holders import LateHolders
 from mig.kernel import as_owner, priority, procfs, uring
 from mig.kernel.cgroup import Cgroup
@@ -50,7 +49,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import SourcesPart
-from mig.migration import flag_check, home_locks, mapped_locks, workdir
+from mig.migration import flag_check, home_locks, mapped_locks, pause_warmup, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
 from mig.migration.holder_check import HolderCheck
@@ -233,7 +232,8 @@ class SourceBase(Freezer):
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
-        await all_of(self._look_up_at_destination(), self._warm_up(), self._warm_up_locks())
+        warm_up = pause_warmup.run(self.img, self.pid, self.group, is_connected=self.facts.connected)
+        await all_of(self._look_up_at_destination(), warm_up, self._warm_up_locks())
         await self._warm_up_locks()  # again, in case the lookups have outlasted its effect
 
     async def _warm_up_locks(self) -> None:
@@ -254,19 +254,6 @@ class SourceBase(Freezer):
             only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
             names = [self.sandbox.name(path) for path in (*prefetch.opened(targets), *self._mapped)]
             await self.dest.look_up(names, [] if self.facts.has_view else only_mapped)
-
-    async def _warm_up(self) -> None:
-        """Run the pause's code on dummy images so that it is fast later. See :mod:`mig.criu.warmup`."""
-        with contextlib.suppress(OSError), warmup.images(self.img) as img:  # it still runs: the steps themselves will tell
-            images.carry_files(img)
-            images.pending_signals(img, warmup.PID)
-            restart_syscalls.interrupted(restart_syscalls.calls([(self.pid, self.pid)]))
-            faulted.first([self.pid])
-            if self.facts.connected and not native.problem():
-                native.library()
-            self.group.is_frozen()
-            with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
-                diag.unaccepted()
 
     async def dump(self, pid: int, freezer: str) -> Dumped:
         """Have CRIU dump the tree under ``pid`` (in CRIU's PID namespace), and collect the state that CRIU does not save."""
