@@ -71,7 +71,7 @@ KINDS = {
         "CRIU cannot recreate processes that share these (clone(2) with CLONE_FS). Threads may.",
     ),
     "lone-thread": Kind(
-        "thread {what} of {who} has a working directory or descriptors of its own",
+        "{who} has a thread ({what}) with a working directory or descriptors of its own",
         "wait until that thread has exited, or run it at home",
         "CRIU would give it those of the main thread (unshare(2) with CLONE_FS or CLONE_FILES).",
     ),

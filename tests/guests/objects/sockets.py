@@ -48,7 +48,7 @@ def passed_descriptors() -> Stops:
         same(os.read(r, 99), b"through it")
 
 
-@moves("both ends of a pipe, or an eventfd, that exist only in flight; for other objects see [Limits](limits.md#during-a-move)")
+@moves("both ends of a pipe, or an eventfd, that exist only in flight; for other objects see [limits.md](limits.md)")
 def parked_descriptors() -> Stops:
     a, b = socket.socketpair()
     fds = [*os.pipe(), os.eventfd(5)]

@@ -48,11 +48,14 @@ def unix(fd: int = 3, ino: int = 9, peer: int = 0, **k: Any) -> OpenFile:
 
 
 TCP = Socket(socket.AF_INET, socket.SOCK_STREAM, 9, "1.2.3.4:5", protocol=socket.IPPROTO_TCP)
+AIO_RING = Mapping("/[aio] (deleted)", True, True, (0, 1), 45)
 PROCESS = [
     ("init", member(1)),
     ("kernel-thread", member(kernel_thread=True)),
     ("zombie", member(state="Z")),
     ("dead-leader", member(state="Z", threads=3)),
+    ("lone-thread", member(threads=2, lone_thread=101)),
+    ("direct-aio", member(files=(OpenFile(3, "/data/x", os.O_DIRECT, mode=REG),), mappings=(AIO_RING,))),
     ("hidden", member(hidden=True)),
     ("traced", member(tracer=4)),
     ("ours", member(role="omdiscd")),
@@ -182,7 +185,7 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
 
 
 def test_every_kind_has_a_case_here() -> None:
-    tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory"}
+    tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory", "exit-signal"}
     # the others are found in real processes: tests/kernel/inspect/test_device_numbers.py and test_sandboxes.py
     assert tried | set(devices.KINDS) | set(sandboxes.KINDS) | {"unreachable"} == set(KINDS)
 
@@ -201,6 +204,10 @@ def test_a_working_directory_shared_within_the_tree() -> None:
     shares = "its parent, job (100)"
     assert found(scene_of(member(), member(101, shares_directory_with=shares))) == ["shared-directory"]
     assert found(scene_of(member(shares_directory_with="its parent, bash (70)"))) == []
+
+
+def test_only_the_root_keeps_another_exit_signal() -> None:
+    assert found(scene_of(member(exit_signal=0), member(101, exit_signal=0))) == ["exit-signal"]
 
 
 def test_system_v_memory_is_told_once() -> None:
