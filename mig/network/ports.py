@@ -122,7 +122,7 @@ class ReservedPorts:
         return True
 
     def _take(self, place: Endpoint) -> None:
-        if place in self._all or (not _receives(place) and self._covering(place.protocol, place.address)):
+        if place in self._all or (not _receives(place) and self._has_wildcard(place)):
             return
         tcp, v6 = place.protocol == "tcp", ":" in place.address[0]
         for local in [local for local in self._locks if tcp and local[1] == place.address[1]]:
@@ -144,6 +144,12 @@ class ReservedPorts:
             s.close()
             raise
         self._keep(place, s)
+
+    def _has_wildcard(self, place: Endpoint) -> bool:
+        """Return whether the same kind of placeholder has this port at a wildcard address that includes that of ``place``."""
+        address, port = place.address
+        candidates = (place._replace(address=(wildcard, port)) for wildcard in ("0.0.0.0", "::"))
+        return any(p in self._all and _wildcard(address) in _addresses(p, self._all[p]) for p in candidates)
 
     def lock(self, wanted: Collection[Local]) -> list[Local]:
         """Reserve exactly these TCP ports that the guest has only bound. Return those that another program has."""
@@ -208,14 +214,10 @@ class ReservedPorts:
 
     def sockets(self, question: Question) -> list[socket.socket]:
         """Return the placeholder sockets that a packet to this endpoint may reach."""
-        return [self._all[p] for p in self._covering(*question) if _receives(p)]
-
-    def _covering(self, protocol: str, local: Local) -> list[Endpoint]:
-        """Return the placeholders that are bound to this address and port, or to a wildcard address there."""
-        address, port = local
-        wanted = {address, "::" if ":" in address else "0.0.0.0"}
-        here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol)
-        return [p for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
+        protocol, (address, port) = question
+        wanted = {address, _wildcard(address)}
+        here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol and _receives(p))
+        return [s for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
 
     def ports(self, protocol: str) -> set[int]:
         """Return the ports at which the guest accepts connections or datagrams."""
@@ -279,6 +281,10 @@ def _lock(address: str, port: int) -> socket.socket:
     with contextlib.suppress(OSError):
         return bind_tcp(address, port, reuse=False)
     return bind_tcp(address, port, reuse=True)  # connections in TIME_WAIT are no conflict
+
+
+def _wildcard(address: str) -> str:
+    return "::" if ":" in address else "0.0.0.0"
 
 
 def _receives(place: Endpoint) -> bool:
