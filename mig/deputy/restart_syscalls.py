@@ -32,8 +32,6 @@ NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP, NR_RESTART = 7, 35, 202, 23
 TIMER_ABSTIME = 1
 FUTEX_WAIT, FUTEX_WAIT_BITSET = 0, 9
 FUTEX_CMD_MASK = 0x7F  # without FUTEX_PRIVATE_FLAG and FUTEX_CLOCK_REALTIME
-_PI_ADDRESSES = {6: (0,), 11: (0, 4), 13: (0,)}
-"""The arguments of FUTEX_LOCK_PI, FUTEX_WAIT_REQUEUE_PI and FUTEX_LOCK_PI2 that point to a futex."""
 EINTR, ERESTARTSYS, ERESTARTNOHAND = -errno.EINTR & U64, -512 & U64, -514 & U64
 _NEVER_RESTARTED = {NR_POLL, 23, 34, NR_NANOSLEEP, 69, 70, NR_CLOCK_NANOSLEEP, 270, 271}
 """The calls that any handler interrupts: also select, pause, msgsnd, msgrcv, pselect6 and ppoll."""
@@ -66,12 +64,6 @@ def interrupted(waiting: Iterable[Call]) -> list[Call]:
     """Return the calls that a CRIU dump would make fail with EINTR, or take out of the reach of a signal."""
     named = (dataclasses.replace(c, nr=_resumed(c)) if c.nr == NR_RESTART else c for c in waiting)
     return [c for c in named if _is_broken_by_criu(c.nr, c.args) or _restart_code(c.nr, c.args[1:4:2])]
-
-
-def pi_futexes(waiting: Iterable[Call]) -> dict[int, list[int]]:
-    """Return the addresses of each call for a priority-inheriting futex, by the thread's ID in its innermost PID namespace."""
-    futex_calls = ((c, _PI_ADDRESSES.get(c.args[1] & FUTEX_CMD_MASK)) for c in waiting if c.nr == NR_FUTEX)
-    return {procfs.inner(c.pid, c.tid): [c.args[i] for i in places] for c, places in futex_calls if places}
 
 
 def _resumed(c: Call) -> int:

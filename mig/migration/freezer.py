@@ -39,7 +39,6 @@ class Freezer:
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
         self.calls: list[restart_syscalls.Call] = []
-        self.pi_futexes: dict[int, list[int]] = {}
         self.signals = DumpedSignals()
         self.inet: dict[int, inet.Inet] = {}
         """The tree's TCP and UDP sockets at the last scan, by inode."""
@@ -110,7 +109,7 @@ class Freezer:
                 waiting = await short_writes.freeze(self.group)
                 deadline = deadline or time.monotonic() + limit  # the first freeze may have waited as long for home
                 self._wait_for_exiting()
-                self.calls, self.pi_futexes = restart_syscalls.interrupted(waiting), restart_syscalls.pi_futexes(waiting)
+                self.calls = restart_syscalls.interrupted(waiting)
                 why, is_late = self._not_now(waiting, diag), time.monotonic() > deadline
                 comparing = Comparisons(filter(self.may_compare, waiting if self._renumbered and not why else ()), self.group)
                 if not why and not comparing:

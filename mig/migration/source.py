@@ -290,8 +290,8 @@ class SourceBase(Freezer):
         self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
-        process_attrs.add_futexes(self.forgotten, self.pi_futexes)
-        process_attrs.add_keys(self.img, images.carry_cores(self.img), self.forgotten, self.targets)
+        process_attrs.add_futexes(self.forgotten, cores := images.carry_cores(self.img))
+        process_attrs.add_keys(self.img, cores, self.forgotten, self.targets)
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()
         if reasons := in_flight.reasons(self.img, {e.key for e in self.facts.externals}):

@@ -62,11 +62,16 @@ while word.value > 0:  # until FUTEX_WAITERS is set
 """
 
 
-def test_a_thread_keeps_waiting_for_a_priority_inheriting_futex(lab: LabUnderTest) -> None:
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["running", "stopped"])
+def test_a_thread_keeps_waiting_for_a_priority_inheriting_futex(lab: LabUnderTest, is_stopped: bool) -> None:
+    """A stopped thread has not yet entered its call again at the second move."""
     with servant(lab) as s:
         s.do(WAITER)
+        if is_stopped:
+            lab.run(HOME, ["kill", "-STOP", str(s.pid)], check=True)
         for to in ("n2", "n3"):
             assert migrate(lab, s.pid, to, mode="post-copy")["mode"] == "post-copy"
+        lab.run(HOME, ["kill", "-CONT", str(s.pid)], check=True)
         assert s.ask("list(results), futex(UNLOCK_PI), waiter.join(), results") == ([], 0, None, [0])
 
 
