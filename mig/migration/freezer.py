@@ -191,6 +191,8 @@ class Freezer:
             self._unix_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
         elif inet.has_error(s):
             self._risk_unix_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
+        elif any(e.key == self.targets[pid][fd] for e in self.facts.externals):
+            return  # its channel carries what is unread
         elif kind := unix_queues.unsaved(s):
             self._risk_unix_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
 
