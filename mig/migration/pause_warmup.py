@@ -11,7 +11,7 @@ from mig.inspect import faulted, sockets
 from mig.kernel.cgroup import Cgroup
 
 
-async def run(img_dir: str, pid: int, group: Cgroup, *, is_connected: bool) -> None:
+def run(img_dir: str, pid: int, group: Cgroup, *, is_connected: bool) -> None:
     """Work on dummy images beside ``img_dir``, and on the running tree of ``pid`` in ``group``. Errors are left to the real steps."""
     with contextlib.suppress(OSError), warmup.images(img_dir) as img:
         images.carry_files(img)

@@ -232,8 +232,7 @@ class SourceBase(Freezer):
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await self._wait_for_writes()
         # last, because names are trusted for a second
-        warm_up = pause_warmup.run(self.img, self.pid, self.group, is_connected=self.facts.connected)
-        await all_of(self._look_up_at_destination(), warm_up, self._warm_up_locks())
+        await all_of(self._look_up_at_destination(), self._warm_up(), self._warm_up_locks())
         await self._warm_up_locks()  # again, in case the lookups have outlasted its effect
 
     async def _warm_up_locks(self) -> None:
@@ -254,6 +253,9 @@ class SourceBase(Freezer):
             only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
             names = [self.sandbox.name(path) for path in (*prefetch.opened(targets), *self._mapped)]
             await self.dest.look_up(names, [] if self.facts.has_view else only_mapped)
+
+    async def _warm_up(self) -> None:
+        pause_warmup.run(self.img, self.pid, self.group, is_connected=self.facts.connected)
 
     async def dump(self, pid: int, freezer: str) -> Dumped:
         """Have CRIU dump the tree under ``pid`` (in CRIU's PID namespace), and collect the state that CRIU does not save."""
