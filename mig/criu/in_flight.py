@@ -35,7 +35,7 @@ def reasons(img_dir: str | os.PathLike[str], externals: Collection[str]) -> list
             return ends[e.pipe.pipe_id] >= {os.O_RDONLY, os.O_WRONLY} and f"pipe:[{e.pipe.pipe_id}]" not in externals
         if e.HasField("usk"):
             return not e.usk.name and f"socket:[{e.usk.peer}]" not in externals
-        return any(e.HasField(kind) for kind in ("efd", "epfd", "sgfd", "tfd"))
+        return bool(e.HasField("epfd") or e.HasField("sgfd"))  # an eventfd may be a semaphore, and a timerfd has uncounted periods
 
     found = {_described(e) for e in files if e.id in unseen and not is_self_contained(e)}
     return [f"it has sent {what} through a unix socket and closed it, and nobody has received it yet" for what in sorted(found)]

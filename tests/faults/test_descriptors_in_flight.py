@@ -12,9 +12,12 @@ pytestmark = pytest.mark.thorough
 
 PIPE = "fd, w = os.pipe()", "a pipe", "os.write(w, b'x'), os.read(fd, 9)", (1, b"x")
 DIRECTORY = "fd = os.open('/etc', os.O_RDONLY)", "/etc", "'passwd' in os.listdir(fd)", True
+SEMAPHORE = "fd = os.eventfd(5, os.EFD_SEMAPHORE)", "a descriptor", "count", 1
 
 
-@pytest.mark.parametrize(("source", "case"), [(HOME, PIPE), ("n3", DIRECTORY)], ids=["pipe", "directory on a host"])
+@pytest.mark.parametrize(
+    ("source", "case"), [(HOME, PIPE), ("n3", DIRECTORY), (HOME, SEMAPHORE)], ids=["pipe", "directory on a host", "semaphore"]
+)
 def test_a_move_fails_until_it_is_received(lab: LabUnderTest, source: str, case: tuple[str, str, str, object]) -> None:
     create, what, use, result = case
     with servant(lab) as s:
@@ -24,6 +27,8 @@ def test_a_move_fails_until_it_is_received(lab: LabUnderTest, source: str, case:
         moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
         assert moved.returncode == 4 and f"it has sent {what} through a unix socket" in moved.stderr, moved
         s.do("b.recv(5000, socket.MSG_WAITALL); (fd,) = socket.recv_fds(b, 1, 1)[1]")
+        if case is SEMAPHORE:  # an open one cannot move either
+            s.do("count = os.eventfd_read(fd); os.close(fd)")
         s.move("n2")
         assert s.ask(use) == result
         assert s.end() == 0

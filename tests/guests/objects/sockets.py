@@ -48,10 +48,10 @@ def passed_descriptors() -> Stops:
         same(os.read(r, 99), b"through it")
 
 
-@moves("both ends of a pipe, or an eventfd, that exist only in flight; for other objects see [limits.md](limits.md)")
+@moves("both ends of a pipe that exist only in flight; for other objects see [limits.md](limits.md)")
 def parked_descriptors() -> Stops:
     a, b = socket.socketpair()
-    fds = [*os.pipe(), os.eventfd(5)]
+    fds = list(os.pipe())
     while True:
         os.write(fds[1], b"unread")
         socket.send_fds(a, [b"take"], fds)
@@ -59,8 +59,7 @@ def parked_descriptors() -> Stops:
             os.close(fd)
         yield
         fds = socket.recv_fds(b, 99, 9)[1]
-        same((os.read(fds[0], 99), os.eventfd_read(fds[2])), (b"unread", 5))
-        os.eventfd_write(fds[2], 5)
+        same(os.read(fds[0], 99), b"unread")
 
 
 @moves("unix socket of which one direction is shut down, and one whose peer has closed")
