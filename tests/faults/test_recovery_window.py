@@ -21,14 +21,16 @@ pytestmark = pytest.mark.thorough
 STOP_AFTER_FORK = """
 import os, signal, sys
 from omtools import mosctl_recover as recover
-fork = recover._fork_placeholder
+fork_until_pid = recover._fork_until_pid
 def fork_and_stop(*args):
-    forked = fork(*args)
+    os.system("true")
+    forked = fork_until_pid(*args)
     os.kill(os.getpid(), signal.SIGSTOP)
     return forked
-recover._fork_placeholder = fork_and_stop
+recover._fork_until_pid = fork_and_stop
 recover.start(sys.argv[1]).wait()
 """
+"""Stops once the last placeholder exists. ``true`` takes the job's PID first, as any concurrent fork may, so there are several."""
 
 
 def ps(lab: LabUnderTest, pid: int, columns: str) -> list[str]:
