@@ -18,7 +18,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from mig import timeouts
-from mig.channels.tty_modes import TIOCPKT, all_unread, open_slave
+from mig.channels.tty_modes import EXTPROC, TIOCPKT, all_unread, open_slave
+from mig.kernel.fullio import write_all
 
 TIOCGPKT, TIOCGPTLCK = 0x80045438, 0x80045439
 MOST = 1 << 16
@@ -30,13 +31,16 @@ _SMALL, _LARGEST = 256, 3584
 """The driver allocates buffers by the size of a write, and a last one of any size while it is within its limit. So small writes followed
 by a large one fit the most."""
 _POLL_S = 0.001
+_DISABLED = b"\0"
+"""The value of a special character that is turned off."""
 
 
 class Overflow(OSError):
     """A terminal has not taken back all of its unread data."""
 
-    def __init__(self) -> None:
-        super().__init__(errno.ENOBUFS, "a terminal does not take back what was unread in it")
+    def __init__(self, terminal: str = "a terminal") -> None:
+        super().__init__(errno.ENOBUFS, f"{terminal} does not take back what was unread in it")
+        self.terminal = terminal
 
 
 def flag(master: int, request: int) -> bool:
@@ -65,12 +69,12 @@ def put_back(master: int, to_slave: bytes, to_master: bytes) -> None:
     """Refill the empty queues with what :func:`take` returned. Raises :class:`Overflow` if the data does not fit."""
     if not (to_slave or to_master):
         return
-    modes = termios.tcgetattr(master)
-    processed = Keys(modes).fitting(to_slave) if modes[3] & termios.ICANON else _CAPACITY
+    keys = Keys(modes := termios.tcgetattr(master))
+    processed = keys.fitting(to_slave) if keys.by_lines else _CAPACITY
     with _without_packets(master), contextlib.closing(os.fdopen(open_slave(master), "r+b", buffering=0)) as slave:
         try:
             termios.tcsetattr(master, termios.TCSANOW, _transparent(modes))
-            _fill_slave(master, to_slave[:processed], modes)
+            _fill_slave(master, to_slave[:processed], keys)
             _fill(slave.fileno(), to_master)
         finally:
             termios.tcsetattr(master, termios.TCSANOW, modes)
@@ -134,83 +138,115 @@ def _to_master(master: int) -> bytes:
 
 def _to_slave(master: int) -> bytes:
     modes = termios.tcgetattr(master)
-    keys, by_lines = Keys(modes), bool(modes[3] & termios.ICANON)
-    slave, data, raw = open_slave(master), b"", [*modes]
+    keys, slave, lines, rest = Keys(modes), open_slave(master), list[bytes](), b""
     try:
+        if all_unread(slave):
+            _wait_for_worker()
         readable = all_unread(slave)  # without an incomplete line
-        if may_be_full := readable >= (_CAPACITY // 2 if by_lines else _CAPACITY):
-            raw = _transparent(modes)  # a read lets in the input that waits
-            raw[3] = 0
-        elif by_lines:
+        may_be_full = readable >= (_CAPACITY // 2 if keys.by_lines else _CAPACITY)
+        reading = _literal(modes) if may_be_full else [*modes]  # a read lets in the input that waits
+        if keys.by_lines:
+            termios.tcsetattr(slave, termios.TCSANOW, reading)
             with contextlib.suppress(BlockingIOError):
                 while True:
                     line = os.read(slave, MOST)
-                    data += keys.typed(line) + (b"" if line and line[-1:] in keys.line_ends else keys.end)
-        raw[3] &= ~termios.ICANON  # a line that is not complete can be read only so
-        termios.tcsetattr(slave, termios.TCSANOW, raw)
-        rest = b""
+                    if may_be_full and line and readable <= 0:
+                        rest += line
+                    else:
+                        lines.append(line)
+                        readable -= len(line)
+        reading[3] &= ~termios.ICANON  # a line that is not complete can be read only so
+        termios.tcsetattr(slave, termios.TCSANOW, reading)
         while n := all_unread(slave):
             rest += os.read(slave, n)
     finally:
         termios.tcsetattr(slave, termios.TCSANOW, modes)
         os.close(slave)
-    if not by_lines:
+    if not keys.by_lines:
         return rest
-    return keys.retyped(rest[:_CAPACITY], readable) + rest[_CAPACITY:] if may_be_full else data + keys.typed(rest)
+    processed = _CAPACITY - sum(len(line) + keys.ends_with_eof(line) for line in lines) if may_be_full else len(rest)
+    return b"".join(map(keys.line, lines)) + keys.escaped(rest[:processed]) + rest[processed:]
+
+
+def _wait_for_worker() -> None:
+    """Let the kernel's worker process what was written to any pty so far.
+
+    The kernel waits for it only for a terminal without input. So queue work for a new one, which runs after the earlier work.
+    """
+    master, slave = os.openpty()
+    try:
+        write_all(master, b"\n")
+        all_unread(slave)
+    finally:
+        os.close(master)
+        os.close(slave)
 
 
 class Keys:
     """The special characters of canonical mode, from ``modes`` as termios.tcgetattr returns them."""
 
     def __init__(self, modes: list[Any]) -> None:
-        cc = modes[6]
-        self.end, self.line_ends = cc[termios.VEOF], (b"\n", cc[termios.VEOL], cc[termios.VEOL2])
-        self.next = cc[termios.VLNEXT] if modes[3] & termios.IEXTEN else b"\0"
+        lflag, cc = modes[3], modes[6]
+        self.by_lines = lflag & (termios.ICANON | EXTPROC) == termios.ICANON
+        self.end = cc[termios.VEOF]
+        self.next, eol2 = (cc[termios.VLNEXT], cc[termios.VEOL2]) if lflag & termios.IEXTEN else (_DISABLED, _DISABLED)
+        self._line_ends = {b"\n", cc[termios.VEOL], eol2} - {_DISABLED}
 
-    def typed(self, text: bytes) -> bytes:
+    def escaped(self, text: bytes) -> bytes:
         """Escape ``text`` so that the line discipline takes it literally."""
-        if self.next == b"\0":
-            return text
-        return text.replace(self.next, self.next * 2).replace(self.end, self.next + self.end)
+        if self.next != _DISABLED:
+            for key in (self.next, *({self.end, *self._line_ends} - {_DISABLED, self.next})):
+                text = text.replace(key, self.next + key)
+        return text
 
-    def retyped(self, buffer: bytes, in_lines: int) -> bytes:
-        """Return the keys for a canonical ``buffer`` that was read in raw mode, where an EOF is a NUL.
+    def ends_with_eof(self, line: bytes) -> bool:
+        """Return whether an EOF has ended the ``line`` that one read has returned."""
+        return line[-1:] not in self._line_ends
 
-        ``in_lines`` is the size of its complete lines without their EOFs, so a line end beyond it shows that there are some.
-        """
-        has_eofs = any(end in buffer[in_lines:] for end in (b"\0", *self.line_ends))
-        return self.end.join(map(self.typed, buffer.split(b"\0"))) if has_eofs else self.typed(buffer)
+    def line(self, line: bytes) -> bytes:
+        """Return the keys after which one read returns ``line``."""
+        return self.escaped(line) + self.end if self.ends_with_eof(line) else self.escaped(line[:-1]) + line[-1:]
 
     def fitting(self, typed: bytes) -> int:
         """Return the length of the start of ``typed`` that fills the line discipline, where a VLNEXT takes no room."""
         at = 0
         for _ in range(_CAPACITY if len(typed) > _CAPACITY else 0):
-            at += 2 if self.next != b"\0" and typed[at : at + 1] == self.next else 1
+            at += 2 if self.next != _DISABLED and typed[at : at + 1] == self.next else 1
         return at or len(typed)
 
     def taken(self, typed: bytes) -> int:
         """Return how many characters of ``typed`` will be echoed. ``typed`` may end between a VLNEXT and the character that it escapes."""
-        plain = typed if self.next == b"\0" else typed.replace(self.next * 2, b"-").replace(self.next + self.end, b"-")
-        return len(plain) - sum(plain.count(key) for key in {self.end, self.next} - {b"\0"})
+        plain = typed if self.next == _DISABLED else typed.replace(self.next * 2, b"-").replace(self.next + self.end, b"-")
+        return len(plain) - sum(plain.count(key) for key in {self.end, self.next} - {_DISABLED})
 
 
 def _transparent(modes: list[Any]) -> list[Any]:
     """Return modes under which bytes pass unchanged, line boundaries are preserved, and each received byte is echoed."""
     _, _, cflag, lflag, ispeed, ospeed, cc = modes
     kept = (termios.VEOF, termios.VEOL, termios.VEOL2, termios.VLNEXT, termios.VMIN, termios.VTIME)
-    off = [c if i in kept else b"\0" for i, c in enumerate(cc)]
-    return [0, 0, cflag, lflag & (termios.ICANON | termios.IEXTEN) | termios.ECHO, ispeed, ospeed, off]
+    off = [c if i in kept else _DISABLED for i, c in enumerate(cc)]
+    return [0, 0, cflag, termios.ICANON * Keys(modes).by_lines | lflag & termios.IEXTEN | termios.ECHO, ispeed, ospeed, off]
 
 
-def _fill_slave(master: int, data: bytes, modes: list[Any]) -> None:
+def _literal(modes: list[Any]) -> list[Any]:
+    """Return modes under which waiting input is queued unchanged and without an echo, and the queued lines keep their boundaries.
+
+    CR and VEOF end a line and are kept, because the line discipline would truncate a line that is too long.
+    """
+    _, _, cflag, lflag, ispeed, ospeed, cc = modes
+    kept = {termios.VEOL: b"\r", termios.VEOL2: cc[termios.VEOF], termios.VMIN: cc[termios.VMIN], termios.VTIME: cc[termios.VTIME]}
+    return [0, 0, cflag, lflag & termios.ICANON | termios.IEXTEN, ispeed, ospeed, [kept.get(i, _DISABLED) for i in range(len(cc))]]
+
+
+def _fill_slave(master: int, data: bytes, keys: Keys) -> None:
     """Write ``data`` to the slave's queue in chunks. Each chunk's echo proves that it was processed before the modes change again."""
-    keys, by_lines, echoed = Keys(modes), bool(modes[3] & termios.ICANON), 0
+    echoed = 0
     for at in range(0, len(data), PIECE):
         piece = data[at : at + PIECE]
         if os.write(master, piece) != len(piece):
             raise Overflow
         so_far = data[: at + len(piece)]
-        due = keys.taken(so_far) if by_lines else len(so_far)
+        due = keys.taken(so_far) if keys.by_lines else len(so_far)
         while echoed < due:
             if not _ready(master, int(timeouts.TERMINAL_QUEUE() * 1000)):
                 raise Overflow

@@ -266,7 +266,7 @@ def main() -> None:
             error = e if isinstance(e, MigError) else MigError(f"the dump helper failed: {e}")
             try:
                 first, killed = getattr(e, "first_error", ""), isinstance(e, CriuKilled)
-                loss = "a move or checkpoint has lost unread data of one of its own terminals" if isinstance(e, Overflow) else ""
+                loss = f"a move or checkpoint has lost unread data of {e.terminal}" if isinstance(e, Overflow) else ""
                 why = Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed, loss=loss)
                 _send(sock, why)
             except ConnectionError:

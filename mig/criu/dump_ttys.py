@@ -77,18 +77,18 @@ class Terminals:
 
     def put_back(self) -> None:
         """Put the unread data back into the original ptys. Idempotent. Raises :class:`pty_queues.Overflow` if some of it is lost."""
-        overflow = None
+        lost = []
         while self._unread:
             n, (to_slave, to_master) = self._unread.popitem()
             master = libc.pidfd_getfd(*self._masters[n])
             try:
                 pty_queues.put_back(master, to_slave, to_master)
-            except pty_queues.Overflow as e:
-                overflow = e
+            except pty_queues.Overflow:
+                lost.append(f"/dev/pts/{n}")
             finally:
                 os.close(master)
-        if overflow is not None:
-            raise overflow
+        if lost:
+            raise pty_queues.Overflow(f"its terminal {', '.join(lost)}")
 
     def write(self, img_dir: str) -> None:
         """Write the saved unread data and permissions into the images."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import select
 import termios
 import time
@@ -11,7 +12,8 @@ import time
 import pytest
 
 from mig.channels import pty_queues
-from mig.channels.tty_modes import all_unread, get_modes, set_modes
+from mig.channels.tty_modes import EXTPROC, all_unread, get_modes, set_modes
+from mig.kernel.fullio import write_all
 
 ROUNDS = 500
 """In a third of them a look at the queue alone comes too early."""
@@ -89,3 +91,57 @@ def test_waiting_input_is_processed_and_echoed_once():
     assert echo == expected
     os.close(master)
     os.close(slave)
+
+
+@contextlib.contextmanager
+def silent_pty(more=0):
+    master, slave = os.openpty()
+    modes = termios.tcgetattr(slave)
+    modes[3] = modes[3] & ~termios.ECHO | more
+    termios.tcsetattr(slave, termios.TCSANOW, modes)
+    os.set_blocking(slave, False)
+    try:
+        yield master, slave
+    finally:
+        os.close(master)
+        os.close(slave)
+
+
+def reads(slave):
+    found = []
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            found.append(os.read(slave, 1 << 16))
+    return found
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_program_reads_what_it_would_have_read(seed):
+    """NULs, EOFs and literal line ends, in an input queue that is nearly empty, half full or overfull."""
+    chance = random.Random(seed)
+    keys = [b"\0", b"\x04", b"\r", b"\n", b"\x16\x04", b"\x16\n-", b"x\x7f", b"x", b"word " * 5]
+    typed = b"".join(chance.choices(keys, k=(20, 900, 2000)[seed % 3]))
+    with silent_pty() as (master, slave), silent_pty() as (twin_master, twin):
+        write_all(master, typed)
+        write_all(twin_master, typed)
+        pty_queues.put_back(master, *pty_queues.take(master))
+        for fd in (master, twin_master):
+            os.write(fd, b"\n")
+        assert reads(slave) == reads(twin)
+
+
+def test_input_that_the_kernel_has_yet_to_process_is_translated():
+    for _ in range(20):
+        with silent_pty() as (master, slave):
+            os.write(master, b"a line\n" * 400)
+            while all_unread(slave) < 2800:
+                time.sleep(0.001)
+            os.write(master, b"late\r")
+            assert pty_queues.take(master)[0].endswith(b"a line\nlate\n")
+
+
+def test_a_terminal_whose_master_edits_the_lines_gets_no_end_of_file():
+    with silent_pty(EXTPROC) as (master, slave):
+        os.write(master, b"no newline")
+        pty_queues.put_back(master, *pty_queues.take(master))
+        assert reads(slave) == [b"no newline"]
