@@ -22,8 +22,8 @@ from mig.kernel.ptrace import STOP_SIGNALS
 from mig.records import record
 
 _TASK_STOPPED = 3
-_MAGIC_BYTES = 8
-_LENGTH = struct.Struct("<I")
+MAGIC_BYTES = 8
+LENGTH = struct.Struct("<I")
 
 FL_POSIX, FL_FLOCK, FL_OFD = 1, 2, 4
 NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 202, 230
@@ -84,14 +84,14 @@ def held_files(img_dir: str | os.PathLike[str]) -> set[int]:
     for path in of_kind(img_dir, "fdinfo"):
         if (data := read(path)) not in seen:  # forked processes have mostly the same
             seen.add(data)
-            held.update([e.id for e in _entries(path, data, _MAGIC_BYTES, cls)])
+            held.update([e.id for e in _entries(path, data, MAGIC_BYTES, cls)])
     return held
 
 
 def read_entries(path: str | Path, cls: Any) -> tuple[bytes, list[Any]]:
     """Return an image's magic bytes and its entries as ``cls`` messages. Raises ``ValueError`` if it is truncated."""
     data = read(path)
-    size = 4 if data[:4] == _inventory() else _MAGIC_BYTES  # the one image with a single magic word
+    size = 4 if data[:4] == _inventory() else MAGIC_BYTES  # the one image with a single magic word
     if len(data) < size:
         raise ValueError(f"{path} is truncated: {len(data)} bytes")
     return data[:size], _entries(path, data, size, cls)
@@ -103,7 +103,7 @@ def _inventory() -> bytes:
 
 
 def _entries(path: str | Path, data: bytes, at: int, cls: Any) -> list[Any]:
-    entries, end, parse, length = [], len(data), cls.FromString, _LENGTH.unpack_from
+    entries, end, parse, length = [], len(data), cls.FromString, LENGTH.unpack_from
     while at < end:
         (n,) = length(data, at)
         at += 4
@@ -264,8 +264,8 @@ def for_every_criu(img_dir: str | os.PathLike[str]) -> None:
     done: dict[bytes, bytes] = {}  # forked processes have mostly the same
     for path in [*of_kind(img_dir, "pagemap"), *of_kind(img_dir, "pagemap-shmem")]:
         data = read(path)
-        (n,) = _LENGTH.unpack_from(data, _MAGIC_BYTES)
-        first = _MAGIC_BYTES + 4 + n
+        (n,) = LENGTH.unpack_from(data, MAGIC_BYTES)
+        first = MAGIC_BYTES + 4 + n
         if (body := data[first:]) not in done:
             entries = _entries(path, body, 0, cls)
             for e in entries:
@@ -283,17 +283,17 @@ def _old_count() -> str:
 def read_page_map(path: str | Path) -> tuple[int, list[Any]]:
     """Return the ID of a page map's pages image, and its entries."""
     data = read(path)
-    (n,) = struct.unpack_from("<I", data, _MAGIC_BYTES)
-    first = _MAGIC_BYTES + 4 + n
-    head = layout.image("pagemap").pagemap_head.FromString(data[_MAGIC_BYTES + 4 : first])
+    (n,) = struct.unpack_from("<I", data, MAGIC_BYTES)
+    first = MAGIC_BYTES + 4 + n
+    head = layout.image("pagemap").pagemap_head.FromString(data[MAGIC_BYTES + 4 : first])
     return head.pages_id, _entries(path, data, first, layout.image("pagemap").pagemap_entry)
 
 
 def write_page_map(path: str | Path, entries: Iterable[Any]) -> None:
     """Replace the entries of a page map."""
     data = read(path)
-    (n,) = _LENGTH.unpack_from(data, _MAGIC_BYTES)
-    _write(path, data[: _MAGIC_BYTES + 4 + n] + packed(entries))
+    (n,) = LENGTH.unpack_from(data, MAGIC_BYTES)
+    _write(path, data[: MAGIC_BYTES + 4 + n] + packed(entries))
 
 
 def packed(entries: Iterable[Any]) -> bytes:
@@ -301,7 +301,7 @@ def packed(entries: Iterable[Any]) -> bytes:
     out = bytearray()
     for e in entries:
         b = e.SerializeToString()
-        out += _LENGTH.pack(len(b)) + b
+        out += LENGTH.pack(len(b)) + b
     return bytes(out)
 
 
@@ -330,9 +330,9 @@ def no_huge_pages(img_dir: str | os.PathLike[str]) -> None:
     os.mkdir(parent := f"{img_dir}/parent")
     for path in of_kind(img_dir, "pagemap"):
         data = read(path)
-        (n,) = _LENGTH.unpack_from(data, _MAGIC_BYTES)
-        head = layout.image("pagemap").pagemap_head.FromString(data[_MAGIC_BYTES + 4 : _MAGIC_BYTES + 4 + n])
-        _write(f"{parent}/{os.path.basename(path)}", data[: _MAGIC_BYTES + 4 + n])
+        (n,) = LENGTH.unpack_from(data, MAGIC_BYTES)
+        head = layout.image("pagemap").pagemap_head.FromString(data[MAGIC_BYTES + 4 : MAGIC_BYTES + 4 + n])
+        _write(f"{parent}/{os.path.basename(path)}", data[: MAGIC_BYTES + 4 + n])
         _write(f"{parent}/pages-{head.pages_id}.img", b"")
 
 

@@ -7,7 +7,6 @@ its shared offset.
 from __future__ import annotations
 
 import os
-import struct
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -15,14 +14,11 @@ from typing import Any
 
 from mig.criu import images, layout
 
-_MAGIC_BYTES = 8
-_LENGTH = struct.Struct("<I")
-
 
 def reasons(img_dir: str | os.PathLike[str], externals: Collection[str]) -> list[str]:
     """Return a sentence for each such descriptor. ``externals`` are the link targets of those that get a proxy. Raises ``OSError``."""
     img = Path(img_dir)
-    if not (queued := set(_queued(img / "sk-queues.img"))) or not (unseen := queued - images.held_files(img)):
+    if not (queued := dict(_queued(img / "sk-queues.img"))) or not (unseen := queued.keys() - images.held_files(img)):
         return []
     files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]
     ends: dict[int, set[int]] = defaultdict(set)
@@ -37,21 +33,36 @@ def reasons(img_dir: str | os.PathLike[str], externals: Collection[str]) -> list
             return not e.usk.name and f"socket:[{e.usk.peer}]" not in externals
         return bool(e.HasField("epfd") or e.HasField("sgfd"))  # an eventfd may be a semaphore, and a timerfd has uncounted periods
 
-    found = {_described(e) for e in files if e.id in unseen and not is_self_contained(e)}
-    return [f"it has sent {what} through a unix socket and closed it, and nobody has received it yet" for what in sorted(found)]
+    found = {(_described(e), queued[e.id]) for e in files if e.id in unseen and not is_self_contained(e)}
+    holders = _holders(img) if found else {}
+    return [
+        f"it has sent {what} through a unix socket and closed it, and {holders.get(socket, 'its peer')} has not received it yet"
+        for what, socket in sorted(found)
+    ]
 
 
-def _queued(path: Path) -> Iterator[int]:
-    """Yield CRIU's ID of each file in a socket's queue. In this image each entry is followed by its packet's data."""
+def _holders(img: Path) -> dict[int, str]:
+    """Return a descriptor and process that has each open file, in words, by CRIU's ID of that file."""
+    holders = {}
+    for process in images.read_entries(img / "pstree.img", layout.image("pstree").pstree_entry)[1]:
+        if (ids := img / f"ids-{process.pid}.img").exists():  # a zombie has none
+            (table,) = images.read_entries(ids, layout.image("core").task_kobj_ids_entry)[1]
+            for e in images.read_entries(img / f"fdinfo-{table.files_id}.img", layout.image("fdinfo").fdinfo_entry)[1]:
+                holders[e.id] = f"descriptor {e.fd} of process {process.pid}"
+    return holders
+
+
+def _queued(path: Path) -> Iterator[tuple[int, int]]:
+    """Yield CRIU's IDs of each queued file and of its receiving socket. In this image each entry is followed by its packet's data."""
     if not path.exists():
         return
     with path.open("rb") as f:
-        f.seek(_MAGIC_BYTES)
-        while head := f.read(_LENGTH.size):
-            packet = layout.image("sk_packet").sk_packet_entry.FromString(f.read(*_LENGTH.unpack(head)))
+        f.seek(images.MAGIC_BYTES)
+        while head := f.read(images.LENGTH.size):
+            packet = layout.image("sk_packet").sk_packet_entry.FromString(f.read(*images.LENGTH.unpack(head)))
             f.seek(packet.length, os.SEEK_CUR)
             for message in packet.scm:
-                yield from message.rights
+                yield from ((file, packet.id_for) for file in message.rights)
 
 
 def _described(e: Any) -> str:

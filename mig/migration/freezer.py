@@ -120,7 +120,7 @@ class Freezer:
                 self.calls = []
                 self.group.thaw()
                 if is_late:
-                    raise MoveFailed(f"for {limit:g} s {why}")
+                    raise MoveFailed(f"for {limit:g} s {why}", hint="try again when that has passed")
                 await reach(Fault.BETWEEN_FREEZES)
                 await comparing.wait_until_run()
                 await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program

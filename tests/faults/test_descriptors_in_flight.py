@@ -26,6 +26,7 @@ def test_a_move_fails_until_it_is_received(lab: LabUnderTest, source: str, case:
         s.do(f"import socket; a, b = socket.socketpair(); {create}; a.send(bytes(5000)); socket.send_fds(a, [b'x'], [fd]); os.close(fd)")
         moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
         assert moved.returncode == 4 and f"it has sent {what} through a unix socket" in moved.stderr, moved
+        assert f"descriptor {s.ask('b.fileno()')} of process {s.pid} has not received it" in moved.stderr, moved
         s.do("b.recv(5000, socket.MSG_WAITALL); (fd,) = socket.recv_fds(b, 1, 1)[1]")
         if case is SEMAPHORE:  # an open one cannot move either
             s.do("count = os.eventfd_read(fd); os.close(fd)")
