@@ -17,13 +17,12 @@ from mig.agent.children import spawn
 from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.move import held_memory
-from mig.agent.resources import fifos
 from mig.deputy import link, release_locks
 from mig.deputy.convert import Deputy, DeputyError
 from mig.deputy.helper import Helper
 from mig.deputy.starvation import Starvation
 from mig.errors import MigError
-from mig.kernel import filelocks, libc, procfs, tty_devices
+from mig.kernel import fifo, filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import TraceeDied
 from mig.messages.children import ChildSignal
@@ -94,7 +93,7 @@ class DeputyHandle:
             self.holder = deputy.holder or 0
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
             self._close_locked(self._deputy)
-            for fd in [*(fd for fd, _ in fifos.named(self.pid)), *sockets.descriptors(self.pid)]:
+            for fd in [*(fd for fd, _ in fifo.named(self.pid)), *sockets.descriptors(self.pid)]:
                 self._deputy.close_descriptor(fd)  # the agent has them, until the guest is at home again
             source.leave_group()
             if self._early_stop:

@@ -179,6 +179,7 @@ class DestinationKeeper(PreparingKeeper):
         large_areas.adjust(img)
         locks = await self._home_locks()
         alternatives = self.proxies.settle(rest, await self._busy_outputs())
+        pipe_data.list_awaiting(img)
         if self._internal is not None:
             self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
             self._internal.pin()
@@ -307,8 +308,9 @@ class DestinationKeeper(PreparingKeeper):
         """
         if self.mode != "home":
             return []
-        answer = await self.agent.talk(cell_setup.AskBusy(unread=pipe_data.unread(self.work / "img")), cell_setup.Busy)
-        self.shared.take_originals(str(self.work / "img"), answer.originals)
+        img = str(self.work / "img")
+        answer = await self.agent.talk(cell_setup.AskBusy(unread=pipe_data.unread(img), img=img), cell_setup.Busy)
+        self.shared.take_originals(img, answer.originals)
         self._databases = answer.databases
         return answer.busy
 

@@ -1,35 +1,90 @@
-"""Read from the images how much unread data the named pipes held at the dump.
+"""Read and patch the image with the unread data of the named pipes that a tree has open for reading.
 
-Unlike in other images, each entry in this one is followed by the raw bytes that it describes.
+Unlike in other images, each entry in this one is followed by the raw bytes that it describes. Pipes are identified by the low 32 bits of
+their inodes.
 """
 
 from __future__ import annotations
 
 import os
-import struct
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from mig.criu import layout
+from mig.criu import images, layout
+from mig.kernel import fifo
+from mig.records import record
 
-_MAGIC_BYTES = 8
+AWAITING = "awaiting"
+"""Name of a file in the image directory that lists the paths of the pipes that await a writer, for mig/criu/fifos.c."""
+_IMAGE = "fifo-data.img"
+_AWAITS_WRITER = b"\xf8\x7f\x01"
+"""Protobuf field 2047 with the value 1, which CRIU and older versions ignore at the end of an entry."""
+
+
+@record(frozen=True)
+class Pipe:
+    """A named pipe at the dump. ``size`` is its capacity in bytes."""
+
+    data: bytes
+    size: int
+    awaits_writer: bool
+
+
+def pipe_id(key: fifo.Key) -> int:
+    """Return the number by which the images know a pipe."""
+    return key[1] & 0xFFFFFFFF
+
+
+def read(img_dir: str | os.PathLike[str]) -> dict[int, Pipe]:
+    """Return the pipes by their IDs. Raises ``ValueError`` for a truncated image."""
+    if not (path := Path(img_dir, _IMAGE)).exists():
+        return {}
+    data, at, pipes = path.read_bytes(), images.MAGIC_BYTES, dict[int, Pipe]()
+    while at < len(data):
+        start = at + images.LENGTH.size
+        end = start + int.from_bytes(data[at:start], "little")
+        entry = layout.image("pipe_data").pipe_data_entry.FromString(data[start:end])
+        at = end + entry.bytes
+        if at > len(data):
+            raise ValueError(f"{path} is truncated: {len(data)} of {at} bytes")
+        pipes[entry.pipe_id] = Pipe(data[end:at], entry.size, data.endswith(_AWAITS_WRITER, start, end))
+    return pipes
+
+
+def _write(img_dir: str | os.PathLike[str], pipes: dict[int, Pipe]) -> None:
+    parts = [(path := Path(img_dir, _IMAGE)).read_bytes()[: images.MAGIC_BYTES]]
+    for number, p in pipes.items():
+        entry = layout.image("pipe_data").pipe_data_entry(pipe_id=number, bytes=len(p.data), size=p.size).SerializeToString()
+        entry += _AWAITS_WRITER * p.awaits_writer
+        parts += images.LENGTH.pack(len(entry)), entry, p.data
+    images.write_entries(path, b"".join(parts), ())
 
 
 def unread(img_dir: str | os.PathLike[str]) -> dict[int, int]:
-    """Return the unread bytes of each non-empty named pipe, by the low 32 bits of its inode. Raises ``ValueError`` for a truncated
-    image.
-    """
-    path = Path(img_dir) / "fifo-data.img"
-    if not path.exists():
-        return {}
-    data, at, out = path.read_bytes(), _MAGIC_BYTES, dict[int, int]()
-    cls = layout.image("pipe_data").pipe_data_entry
-    while at < len(data):
-        (n,) = struct.unpack_from("<I", data, at)
-        entry = cls()
-        entry.ParseFromString(data[at + 4 : at + 4 + n])
-        at += 4 + n + entry.bytes
-        if at > len(data):
-            raise ValueError(f"{path} is truncated: {len(data)} of {at} bytes")
-        if entry.bytes:
-            out[entry.pipe_id] = entry.bytes
-    return out
+    """Return the number of unread bytes of each non-empty pipe, by its ID. Raises ``ValueError`` for a truncated image."""
+    return {number: len(p.data) for number, p in read(img_dir).items() if p.data}
+
+
+def exists(img_dir: str | os.PathLike[str]) -> bool:
+    """Return whether the tree has any named pipe open for reading."""
+    return Path(img_dir, _IMAGE).exists()
+
+
+def mark_awaiting(img_dir: str | os.PathLike[str], pids: Iterable[int]) -> None:
+    """Record which pipes of the frozen tree still await their first writer. Blocks, and raises ``OSError``."""
+    if awaiting := {pipe_id(key) for key, (_, awaits) in fifo.survey(pids).items() if awaits}:
+        _write(img_dir, {n: Pipe(p.data, p.size, n in awaiting and not p.data) for n, p in read(img_dir).items()})
+
+
+def forget(img_dir: str | os.PathLike[str], ids: Collection[int]) -> None:
+    """Make the restore leave the contents and the size of these pipes alone."""
+    if ids:
+        _write(img_dir, {n: p for n, p in read(img_dir).items() if n not in ids})
+
+
+def list_awaiting(img_dir: str) -> None:
+    """Write :data:`AWAITING` for a restore, if there are such pipes. Each path is followed by a NUL."""
+    if ids := {n for n, p in read(img_dir).items() if p.awaits_writer}:
+        files = images.read_entries(Path(img_dir, "files.img"), layout.image("fdinfo").file_entry)[1]
+        named = {e.fifo.regf_id for e in files if e.HasField("fifo") and e.fifo.pipe_id in ids}
+        Path(img_dir, AWAITING).write_bytes(b"".join({os.fsencode(e.reg.name) + b"\0" for e in files if e.id in named}))

@@ -50,6 +50,8 @@
  *
  * 15. A dump reads /proc/PID/map_files in a new instance of procfs.  A cached link has the access mode of an earlier mapping at its addresses
  *    (mig.kernel.map_files), with which root would reopen the present file.
+ *
+ * 16. Named pipes that have had no writer yet: see fifos.c.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -76,6 +78,8 @@
 #include <sys/sysmacros.h>
 #include <sys/wait.h>
 #include <unistd.h>
+
+#include "fifos.h"
 
 /* which source this was compiled from: mig.criu.layout compares, because an older shim hides nothing and says nothing */
 #ifndef MIG_SOURCE
@@ -662,6 +666,9 @@ int openat64(int dirfd, const char *name, int flags, ...)
 	int links = open_map_files(dirfd, name, flags);
 	if (links != -2)
 		return links;
+	int reader = open_awaiting(open_as_root_or_owner, dirfd, name, flags);
+	if (reader != -2)
+		return reader;
 	va_list ap;
 	va_start(ap, flags);
 	int mode = flags & (O_CREAT | O_TMPFILE) ? va_arg(ap, int) : 0;

@@ -98,4 +98,6 @@ class AskBusy(Message, op="busy?", by="the keeper", answered=(Busy,)):
     """At home only: ask which outputs the agent must drain before the guest can write to them directly."""
 
     unread: dict[int, int] = field(default_factory=dict)
-    """The unread bytes in each of the guest's pipes, by inode."""
+    """The unread bytes in each of the guest's named pipes, by inode, for an agent of an older version."""
+    img: str = ""
+    """The image directory. The agent takes the data of the named pipes that it has open out of it."""

@@ -26,6 +26,7 @@ from mig.criu import (
     io_uring,
     layout,
     links,
+    pipe_data,
     process_attrs,
     record_locks,
     unix_ends,
@@ -323,6 +324,8 @@ class SourceBase(Freezer):
         if not self.at_home:
             unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, {self.sandbox.name(path): build for path, build in builds.items()})
+        if pipe_data.exists(self.img):
+            await asyncio.to_thread(pipe_data.mark_awaiting, self.img, list(self.targets))
 
     async def meanwhile(self) -> None:
         """Do a subclass's additional work while CRIU dumps. The default does nothing."""

@@ -30,6 +30,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "../criu/fifos.h"
+
 #define NEXT(name) ((__typeof__(name) *)dlsym(RTLD_NEXT, #name))
 #define MAX_GROUPS 65536
 #define DEFAULT_NR_OPEN (1 << 20)
@@ -85,16 +87,25 @@ ssize_t readlink(const char *restrict link, char *restrict target, size_t size)
 	return (size_t)n < size ? n : (ssize_t)size;
 }
 
+static int open_below(int root, const char *path, int flags, int mode)
+{
+	struct open_how how = {.flags = (unsigned)flags, .mode = (unsigned)mode, .resolve = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS};
+
+	if (flags & O_PATH) /* openat2(2) refuses the flags that open(2) ignores */
+		how.flags &= O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC;
+	return (int)syscall(SYS_openat2, root, *path ? path : "/", &how, sizeof how);
+}
+
 static int open_in_view(const char *path, int flags)
 {
-	struct open_how how = {.flags = (unsigned)flags, .resolve = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS};
 	int root = open_named_by("MIG_VIEW", O_PATH);
 
 	if (root < 0)
 		return -1;
-	if (flags & O_PATH) /* openat2(2) refuses the flags that open(2) ignores */
-		how.flags &= O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC;
-	int fd = (int)syscall(SYS_openat2, root, *path ? path : "/", &how, sizeof how), saved = errno;
+	int fd = open_awaiting(open_below, root, path + (*path == '/'), flags);
+	if (fd == -2)
+		fd = open_below(root, path, flags, 0);
+	int saved = errno;
 	close(root);
 	errno = saved;
 	return fd;

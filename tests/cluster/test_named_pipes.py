@@ -110,3 +110,60 @@ def test_a_move_that_is_rolled_back_changes_nothing(lab: Any) -> None:
             assert s.ask("unread(p)") == b"kept"
         s.move("home")
         assert s.ask("unread(p)") == b""
+
+
+WRITER = """
+import os, sys, time
+fd = os.open(sys.argv[1], os.O_WRONLY)
+for n in range(0, 60000, 20):
+    os.write(fd, b"".join(b"%d\\n" % i for i in range(n, n + 20)))
+    time.sleep(float(sys.argv[2]))
+os.write(fd, b"end")
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("brought", "pause", "made_on"), [(0, 0, "n1"), (5, 0.001, "n1"), (60000, 0, "n1"), (60000, 0, "n3")])
+def test_a_stream_from_home_keeps_its_order_while_the_guest_returns(lab: Any, brought: int, pause: float, made_on: str) -> None:
+    with servant(lab, 1000) as s:
+        if made_on != "n1":
+            s.move(made_on)
+        name = opened(s)
+        s.do(f"os.write(p, data[:{brought}])")
+        s.move("n2")
+        lab.spawn("n1", ["python3", "-Sc", WRITER, name, str(pause)], 1000)
+        lab.wait_for(lambda: came_home(lab, s, "arrived"), "it comes home")
+        s.do(f"expected, got = data[:{brought}] + b''.join(b'%d\\n' % i for i in range(60000)) + b'end', b''")
+        s.do("while len(got) < len(expected): got += unread(p)")
+        assert s.ask("got == expected")
+        assert s.end() == 0
+
+
+AWAIT = """
+import tempfile
+os.mkfifo(name := tempfile.mkdtemp(prefix="pipes-", dir="/tmp") + "/a")
+readers = [os.open(name, os.O_RDONLY | os.O_NONBLOCK) for _ in range(2)]
+os.set_blocking(readers[1], True)
+def ready():
+    return len(select.select(readers, [], [], 0)[0])
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("text", "wrapper"), [("", []), ("input", ["unshare", "--map-root-user", "--mount"])], ids=["plain", "sandboxed"])
+def test_a_reader_gets_no_end_of_file_before_its_first_writer(lab: Any, text: str, wrapper: list[str]) -> None:
+    with servant(lab, 1000, wrapper=wrapper) as s:
+        s.do(AWAIT)
+        (point := lab.path("n2", "/run/mig/faults/at_barrier")).write_text("fail")
+        assert lab.run("n1", ["migrate", str(s.pid), "n2"]).returncode == 4
+        point.unlink()
+        for to in ("n2", "n3", "home", "n2"):
+            assert s.ask("ready()") == 0, f"before the move to {to}"
+            s.move(to)
+        assert s.ask("ready(), [os.get_blocking(fd) for fd in readers]") == (0, [False, True])
+        lab.run("n1", f"printf '{text}' > {s.ask('name')}", 1000, check=True)
+        lab.wait_for(lambda: came_home(lab, s, "arrived") and s.ask("ready()") == 2, "it comes home and sees the writer")
+        assert s.ask("os.read(readers[1], 9), os.read(readers[1], 9)") == (text.encode(), b"")
+        s.move("n3")
+        assert s.ask("ready()") == 2
+        assert s.end() == 0

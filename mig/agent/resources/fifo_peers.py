@@ -161,6 +161,10 @@ class FifoPeers:
             if p.had_reader():
                 self._on_loss(p.path, False)
 
+    def links(self) -> dict[Key, str]:
+        """Return a link in /proc to each monitored pipe."""
+        return {key: f"/proc/self/fd/{p.fd}" for key, p in self._pipes.items()}
+
     def suspend(self) -> None:
         """Stop watching until the move is over, because the guest is about to open its pipes at home."""
         self.read_events()

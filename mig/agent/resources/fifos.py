@@ -1,21 +1,20 @@
 """Home's ends of the named pipes (FIFOs) that the guest has open while it is away.
 
 Unread data travels with the guest. Home's FIFO would keep the same bytes, and the guest would read them twice when it comes home, so
-they are removed. If a program at home opens such a pipe, the guest is brought home; what that program writes until then is queued
-behind the bytes that the guest brings back.
+they are removed. If a program at home opens such a pipe, the guest is brought home. That program may be writing throughout, so the bytes
+that the guest brings back are put ahead of its data here; CRIU would append them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from mig import losses
-from mig.kernel import as_owner, inotify, openers
+from mig.criu import pipe_data
+from mig.kernel import as_owner, fifo, inotify, openers
 from mig.kernel.ready import readable
 from mig.tasks import Tasks
 
@@ -23,10 +22,14 @@ from mig.tasks import Tasks
 @dataclass
 class _Pipe:
     fd: int
+    awaits_writer: bool
+    """``fd`` is only a reader, because the guest would take our close for the end of its input."""
+    was_opened: bool = False
+    """A program at home has opened it."""
     travels: int = 0
     """How many bytes at the head of the FIFO travel with the guest in the move in progress."""
-    later: bytes = b""
-    """Data written by others, set aside while the guest is restored at home."""
+    overflow: bytes = b""
+    """Data that has not fitted behind those bytes."""
 
 
 class NamedPipes:
@@ -36,8 +39,8 @@ class NamedPipes:
         """``on_open`` is called with the path of a pipe that a program at home has opened while the guest is away."""
         self._on_open, self._owner = on_open, owner
         self._watcher: inotify.Watcher | None = None
-        self._watched: dict[int, int] = {}  # our descriptor, by inotify watch
-        self._held: dict[tuple[int, int], _Pipe] = {}
+        self._watched: dict[int, _Pipe] = {}  # by inotify watch
+        self._held: dict[fifo.Key, _Pipe] = {}
         self._leaves = self._comes_home = False
         self._originals: set[int] = set()
         self._tasks = Tasks()
@@ -46,45 +49,73 @@ class NamedPipes:
         """Open the FIFOs of these frozen processes, which are about to leave home. A coroutine, so that it overlaps with other waits."""
         self.close()
         self._leaves, self._originals = True, set(pids)
-        for pid in self._originals:
-            for fd, st in named(pid):
-                if (st.st_dev, st.st_ino) not in self._held:
-                    copy = as_owner.if_denied(self._owner(), os.open, f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-                    self._held[st.st_dev, st.st_ino] = _Pipe(copy)
+        for key, (link, awaits) in fifo.survey(self._originals).items():
+            self._held[key] = _Pipe(self._open(link, os.O_RDONLY if awaits else os.O_RDWR), awaits)
+
+    def _open(self, link: str, mode: int) -> int:
+        return as_owner.if_denied(self._owner(), os.open, link, mode | os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def _reopen(self, p: _Pipe, mode: int) -> None:
+        old, p.fd = p.fd, self._open(_link(p.fd), mode)
+        os.close(old)
+        p.awaits_writer = mode == os.O_RDONLY
 
     def take(self, unread: Mapping[int, int]) -> None:
         """Record how many unread bytes of each FIFO are in the guest's images (:func:`mig.criu.pipe_data.unread`)."""
-        for (_, inode), p in self._held.items():
-            p.travels = unread.get(inode & 0xFFFFFFFF, 0)
+        for key, p in self._held.items():
+            p.travels = unread.get(pipe_data.pipe_id(key), 0)
 
-    def make_room(self, unread: Mapping[int, int]) -> None:
-        """Empty the FIFOs before a restore at home, because the ``unread`` data that the guest brings must come first."""
-        self._comes_home = True
-        self.take(unread)
-        for p in self._held.values():
-            p.later = _take(p.fd)
+    def come_home(self, img: str, others: Mapping[fifo.Key, str]) -> None:
+        """Before a restore at home, move the guest's unread data from the images ``img`` to the head of its FIFOs.
+
+        ``others`` has links to those that the guest has made or first opened on a host. Raises ``OSError``.
+        """
+        self._comes_home, brought, filled = True, pipe_data.read(img), set[int]()
+        if self._watcher is not None:
+            self._report_opens(self._watcher)
+            self._unwatch()
+        for key in others.keys() - self._held.keys():
+            if (saved := brought.get(pipe_data.pipe_id(key))) is not None:
+                self._held[key] = _Pipe(self._open(others[key], os.O_RDONLY if saved.awaits_writer else os.O_RDWR), saved.awaits_writer)
+        for key, p in self._held.items():
+            if (saved := brought.get(pipe_data.pipe_id(key))) is not None and not (saved.awaits_writer and self._await_writer(p)):
+                self._fill(p, saved)
+                filled.add(pipe_data.pipe_id(key))
+        pipe_data.forget(img, filled)
+
+    def _await_writer(self, p: _Pipe) -> bool:
+        """Stop being a writer of the FIFO, unless a program at home has used it. Return whether none has."""
+        if not (p.was_opened or p.awaits_writer):
+            self._reopen(p, os.O_RDONLY)
+            self._reopen(p, os.O_RDONLY)  # the first has seen us as a writer
+        return not (p.was_opened or readable(p.fd, seconds=0))
+
+    def _fill(self, p: _Pipe, saved: pipe_data.Pipe) -> None:
+        if p.awaits_writer:
+            self._reopen(p, os.O_RDWR)
+        p.overflow, is_ordered = fifo.prepend(p.fd, saved.data, saved.size)
+        p.travels = len(saved.data)
+        if not is_ordered:
+            losses.report(f"the data in its named pipe {_path(p.fd)} may be out of order, because a program at home wrote while it moved")
 
     def settle(self, *, arrived: bool) -> None:
-        """After a move, remove the bytes that the guest now has elsewhere, and write back the data that was set aside."""
-        requeued = []
+        """After a move, remove the bytes that the guest now has elsewhere, and release the FIFOs if it is at home."""
         for p in self._held.values():
             if arrived != self._comes_home:  # the guest has it elsewhere
-                left = _take(p.fd, p.travels)
-                if self._comes_home and len(left) < p.travels:
-                    p.later += left  # the move was aborted before the copy had written its data
-                elif len(left) < p.travels:
+                if len(fifo.take(p.fd, p.travels)) < p.travels:
                     losses.report(f"another program has also read the data that it took along in its named pipe {_path(p.fd)}")
-            p.travels = 0
-            if p.later:
-                self._tasks.spawn(_put(os.dup(p.fd), p.later))
-                p.later = b""
-                requeued.append(_path(p.fd))
+            elif arrived and p.awaits_writer and readable(p.fd, seconds=0):
+                self._reopen(p, os.O_RDWR)  # a writer may have left before the restore, and our close then stands for its own
+            if p.overflow:
+                self._tasks.spawn(_put(os.dup(p.fd), p.overflow))
+            p.travels, p.overflow = 0, b""
         if self._comes_home if arrived else self._leaves:
             self.close()
         elif self._held:
             self._watch()
-            for path in {*requeued, *self.unread()}:  # written during the move
-                self._on_open(path)
+            for p in self._held.values():
+                if readable(p.fd, seconds=0):  # a program has used it during the move
+                    self._on_open(_path(p.fd))
             if self._leaves:
                 self._tasks.spawn(self._report_holders())
         self._leaves = self._comes_home = False
@@ -96,13 +127,13 @@ class NamedPipes:
         if found and watcher is self._watcher and not self._comes_home:
             self._on_open(_path(self._held[next(iter(found))].fd))
 
-    def is_held(self, key: tuple[int, int]) -> bool:
+    def is_held(self, key: fifo.Key) -> bool:
         """Return whether the FIFO with this device and inode is held open."""
         return key in self._held
 
     def unread(self) -> list[str]:
-        """Return the paths of the pipes in which data from programs at home waits for the guest."""
-        return [_path(p.fd) for p in self._held.values() if readable(p.fd, seconds=0)]
+        """Return the paths of the pipes in which data from programs at home waits for a guest that is away."""
+        return [_path(p.fd) for p in self._held.values() if not self._comes_home and fifo.has_data(p.fd)]
 
     def _watch(self) -> None:
         """Start watching for opens. That must wait until the move is over, because CRIU opens the pipes too."""
@@ -111,46 +142,35 @@ class NamedPipes:
         self._watcher = inotify.Watcher()
         mask = inotify.IN_OPEN | inotify.IN_MODIFY  # a writer may have opened it during the move
         owner, add = self._owner(), self._watcher.add
-        self._watched = {as_owner.if_denied(owner, add, f"/proc/self/fd/{p.fd}", mask): p.fd for p in self._held.values()}
+        self._watched = {as_owner.if_denied(owner, add, _link(p.fd), mask): p for p in self._held.values()}
         asyncio.get_running_loop().add_reader(self._watcher.fd, self._report_opens, self._watcher)
 
     def _report_opens(self, watcher: inotify.Watcher) -> None:
         for watch in {event.watch for event in watcher.read()} & self._watched.keys():
+            self._watched[watch].was_opened = True
             if not self._comes_home:
-                self._on_open(_path(self._watched[watch]))
+                self._on_open(_path(self._watched[watch].fd))
 
-    def close(self) -> None:
-        """Close all FIFOs; idempotent."""
+    def _unwatch(self) -> None:
         if self._watcher is not None:
             asyncio.get_running_loop().remove_reader(self._watcher.fd)
             self._watcher.close()
             self._watcher = None
+
+    def close(self) -> None:
+        """Close all FIFOs; idempotent."""
+        self._unwatch()
         for p in self._held.values():
             os.close(p.fd)
         self._held.clear()
 
 
-def named(pid: int) -> Iterator[tuple[int, os.stat_result]]:
-    """Yield each descriptor of ``pid`` that is a FIFO with a name, and its status."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        for fd in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(FileNotFoundError):
-                link = f"/proc/{pid}/fd/{fd}"
-                if os.readlink(link).startswith("/") and stat.S_ISFIFO((st := os.stat(link)).st_mode) and st.st_nlink:
-                    yield int(fd), st
+def _link(fd: int) -> str:
+    return f"/proc/self/fd/{fd}"
 
 
 def _path(fd: int) -> str:
-    return os.readlink(f"/proc/self/fd/{fd}")
-
-
-def _take(fd: int, n: int = 1 << 31) -> bytes:
-    """Read up to ``n`` bytes without blocking."""
-    out = bytearray()
-    with contextlib.suppress(BlockingIOError):
-        while len(out) < n:
-            out += os.read(fd, min(n - len(out), 1 << 16))
-    return bytes(out)
+    return os.readlink(_link(fd))
 
 
 async def _put(fd: int, data: bytes) -> None:

@@ -323,10 +323,10 @@ class Resources:
                     await k.send(cell_setup.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
             case home.Answer() as answer:
                 self.conflicts.on_answer(answer)
-            case cell_setup.AskBusy(unread=unread):
+            case cell_setup.AskBusy(img=img):
                 if self._keepers.is_local(k):
                     self._peers.suspend()
-                    self.pipes.make_room(unread)
+                    self.pipes.come_home(img, self._peers.links())
                     self.network.make_room()
                 originals = self._originals if self._keepers.is_local(k) else []
                 await k.send(cell_setup.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))

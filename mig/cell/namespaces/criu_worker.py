@@ -13,7 +13,7 @@ from mig import paths
 from mig.cell.namespaces.processes import clone, next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
 from mig.cell.restore.sandbox_entry import SandboxEntry
-from mig.criu import layout, orphans
+from mig.criu import layout, orphans, pipe_data
 from mig.criu.session import Worker
 from mig.kernel import libc, oom
 from mig.kernel.ready import readable
@@ -38,6 +38,7 @@ class WorkerLauncher:
         self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         self.env = {**os.environ, **layout.ENVIRONMENT, "MIG_LEADERS": f"/proc/{os.getpid()}/fd/{img_fd}/{LEADERS}"}
         self.env["MIG_ORPHANS"] = f"/proc/{os.getpid()}/fd/{img_fd}/{orphans.IMAGE}"
+        self.env["MIG_AWAITING"] = f"/proc/{os.getpid()}/fd/{img_fd}/{pipe_data.AWAITING}"
         if groups:
             self.env["MIG_OWNER"] = " ".join(map(str, (uid, *groups)))
         self.env |= sandbox.environment(img_fd) if sandbox is not None else {}
