@@ -35,7 +35,7 @@ def test_guests_leave_after_their_home_got_another_id(own_lab: Callable[..., Any
     assert living(lab, "n1", "n1") == [4242], "the id stays while a guest is away"
     lab.wait_for(lambda: living(lab, "n2", "n1") == [4242] and lab.guests("n1"), "n1 is back, and has found its guest")
     lab.run("n2", ["mosctl", "expel"], check=True)
-    assert where(lab, pid) == "n1"
+    lab.wait_for(lambda: where(lab, pid) == "n1", "home has heard of its return")
 
 
 @pytest.mark.thorough

@@ -146,7 +146,7 @@ def test_memory_that_home_shares_during_a_move_to_another_host_is_one(lab: Any) 
         for each in (guest, other):
             each.answer()
         assert other.ask("int.from_bytes(m[:4], 'little')") == 6000
-        assert where(lab, guest.pid) == "n1"
+        lab.wait_for(lambda: where(lab, guest.pid) == "n1", "omdiscd has heard of its return")
 
 
 @pytest.mark.thorough

@@ -128,6 +128,7 @@ def test_its_deputy_looks_like_the_program_and_it_moves_on_like_any_guest(lab: A
     assert wait_text(lab, f"{AT}/ready") == f"{job}\n"
     lab.wait_for(lambda: lab.path("n1", f"/proc/{job}/exe").readlink().name == "deputy", "mosrun has become the deputy")
     lab.wait_for(lambda: file_text(lab, f"/proc/{job}/comm") == "job\n", "the deputy has named itself")
+    lab.wait_for(lambda: lab.events("n1", kind="move", pid=job), "omdiscd has heard of the start")
     assert (file_text(lab, f"/proc/{job}/cmdline"), where(lab, job)) == ("/bin/bash\0-u\0./job\0one\0", "n2")
     for to in ("n3", "home"):
         migrate(lab, job, to)

@@ -67,7 +67,7 @@ def test_the_status_comes_at_once_and_a_background_command_moves_on_with_its_pip
     guest = rootless_guest(lab)
     migrate(lab, guest["survivors"][0], "n3")
     lab.run("n3", "mosctl expel && mosctl noblock", check=True)
-    assert where(lab, guest["pid"]) != "n3"
+    lab.wait_for(lambda: where(lab, guest["pid"]) in ("n1", "n2"), "home has heard that it has left")
     assert lab.output("n1", shell).splitlines() == ["script's line", "status 7"]
     lab.path("n1", "/tmp/bg.late").touch()
     lab.wait_for(lambda: "closed" in lab.output("n1", shell), "the reader sees the end of the pipe")
