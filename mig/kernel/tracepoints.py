@@ -251,18 +251,20 @@ class Recorder:
         return sorted(sample for sample in samples if since_ns <= sample.time_ns < until_ns), is_overrun
 
     def _take_last(self, ring: mmap.mmap, taken: int, written: int) -> tuple[bytes, bool]:
-        data = self._copy(ring, -written)
+        data = self._copy(ring, -written, written - taken)
         intact = max(0, self._ring_bytes - _MAX_RECORD - (_written(ring) - written))  # the kernel writes on during the copy
-        return data[: min(written - taken, intact)], written - taken > intact
+        return data[:intact], written - taken > intact
 
     def _take_first(self, ring: mmap.mmap, taken: int, written: int) -> tuple[bytes, bool]:
-        data = self._copy(ring, taken)
+        data = self._copy(ring, taken, written - taken)
         ring[_DATA_TAIL : _DATA_TAIL + 8] = written.to_bytes(8, "little")
-        return data[: written - taken], _written(ring) - taken > self._ring_bytes - _MAX_RECORD
+        return data, _written(ring) - taken > self._ring_bytes - _MAX_RECORD
 
-    def _copy(self, ring: mmap.mmap, position: int) -> bytes:
+    def _copy(self, ring: mmap.mmap, position: int, size: int) -> bytes:
+        """Return ``size`` bytes from ``position`` on, or the whole ring if that is smaller."""
         start = mmap.PAGESIZE + position % self._ring_bytes
-        return ring[start:] + ring[mmap.PAGESIZE : start]
+        first = ring[start : start + size]
+        return first + ring[mmap.PAGESIZE : min(start, mmap.PAGESIZE + size - len(first))]
 
     def _parse(self, data: bytes) -> Iterator[Sample]:
         at = 0
