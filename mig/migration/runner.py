@@ -201,7 +201,8 @@ class Runner:
             if not isinstance(e, MigError):
                 log.info("step %s failed", step.value, exc_info=True)
                 if isinstance(e, TimeoutError) and not str(e):
-                    e = TimeoutError(f"step {step.value} took longer than {limit:g} s")
+                    what = f"took longer than {limit:g} s" if self._step.cancelled() else "got no answer in time"
+                    e = TimeoutError(f"step {step.value} {what}")
             self.result.cause = e
             return m.Failed(step, explain_exception(e).message)
         finally:

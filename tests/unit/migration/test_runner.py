@@ -65,3 +65,12 @@ def test_the_timeout_of_the_locks_step_restarts_on_progress(monkeypatch: pytest.
     monkeypatch.setitem(timeouts.STEPS, "locks", lambda: 0.01)
     result = asyncio.run(Runner(Slow(MoveFailed("at the commit")), [Step.LOCKS]).run())
     assert ("at the commit" if advances else "step locks took longer") in str(result.cause)
+
+
+def test_a_timeout_within_a_step_is_not_reported_as_the_step_s_own() -> None:
+    class Unanswered(Acts):
+        async def do(self, step: Step) -> None:
+            raise TimeoutError
+
+    result = asyncio.run(Runner(Unanswered(MoveFailed("at the commit")), [Step.ASK]).run())
+    assert str(result.cause) == "step ask got no answer in time"
