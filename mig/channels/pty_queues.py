@@ -189,7 +189,8 @@ class Keys:
         lflag, cc = modes[3], modes[6]
         self.by_lines = lflag & (termios.ICANON | EXTPROC) == termios.ICANON
         self.end = cc[termios.VEOF]
-        self.next, eol2 = (cc[termios.VLNEXT], cc[termios.VEOL2]) if lflag & termios.IEXTEN else (_DISABLED, _DISABLED)
+        self.next: bytes = cc[termios.VLNEXT] if lflag & termios.IEXTEN else _DISABLED
+        eol2 = cc[termios.VEOL2] if lflag & termios.IEXTEN else _DISABLED
         self._line_ends = {b"\n", cc[termios.VEOL], eol2} - {_DISABLED}
 
     def escaped(self, text: bytes) -> bytes:
