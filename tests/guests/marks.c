@@ -69,6 +69,8 @@ int main(int argc, char **argv)
 	char *memory = mmap(NULL, (pages + 2) * PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) + PAGE;
 
 	mprotect(memory, pages * PAGE, PROT_READ | PROT_WRITE);
+	if (damaged) /* a huge page would populate the pages that are to be poisoned */
+		madvise(memory, pages * PAGE, MADV_NOHUGEPAGE);
 	signal(SIGSEGV, caught);
 	signal(SIGBUS, caught);
 	for (size_t n = 0; n < pages; n++)
