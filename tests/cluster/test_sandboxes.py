@@ -169,7 +169,7 @@ def test_a_job_that_creates_its_sandbox_on_a_host_is_refused_while_it_runs_and_f
     (stop := lab.path("n1", "/tmp/late-sandbox")).touch()
     lab.wait_for(lambda: not lab.alive("n1", pid), "the job's exit")
     stop.unlink()
-    assert lab.output("n1", pid).split()[-1] == "done"
+    assert "done" in lab.output("n1", pid).splitlines()  # bwrap opens /proc, so a warning follows
 
 
 @thorough
