@@ -26,7 +26,7 @@ MAGIC_BYTES = 8
 LENGTH = struct.Struct("<I")
 
 FL_POSIX, FL_FLOCK, FL_OFD = 1, 2, 4
-NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 202, 230
+NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 128, 202, 230
 _EXTERN, _CALLBACK = 1, 4  # USK_EXTERN: the end of a connection that stays; USK_CALLBACK: somebody else sees to this one
 TCP_LISTEN = 10
 _EINTR = 2**64 - 4
@@ -166,12 +166,12 @@ def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[Interru
 
     CRIU cannot save the kernel's restart_block, so nanosleep, clock_nanosleep, poll and timed futex waits would see EINTR without a
     signal. Each such thread is rewound to its ``syscall`` instruction. A sleep continues with the remaining time if it asked for that;
-    otherwise, and for poll, the full timeout restarts. ``calls`` was recorded *before* the dump and uses the images' TIDs.
+    otherwise, and for poll and sigtimedwait, the full timeout restarts. ``calls`` was recorded *before* the dump and uses the images' TIDs.
     """
     cls, mended = layout.image("core").core_entry, []
     for call in calls:
         path = Path(img_dir) / f"core-{call.tid}.img"
-        if call.nr not in (NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP) or not path.exists():
+        if call.nr not in (NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT, NR_FUTEX, NR_CLOCK_NANOSLEEP) or not path.exists():
             continue
         magic, (core,) = read_entries(path, cls)
         regs = core.thread_info.gpregs

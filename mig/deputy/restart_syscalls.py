@@ -7,6 +7,9 @@ is recorded before the dump, and the thread is rewound to repeat it afterwards.
 This is exact for sleeps that report their remaining time (``rem``), waits without a timeout, and waits for an absolute time. A sleep or
 poll with a relative timeout and no ``rem`` restarts its full timeout, so it returns late.
 
+The freeze alone makes ``sigtimedwait`` fail with EINTR. Python 3.11 then returns a signal that nobody has sent, if the timeout has expired
+meanwhile. So that call is restarted too, unless its timeout is long: callers repeat it with the remaining time, which is more exact.
+
 CRIU rewinds the other blocked calls itself. A rewound thread is not in its call, so a signal handler that runs first would not interrupt
 it, and ``pause`` would wait forever. Therefore such a thread gets the kernel's own restart code back.
 """
@@ -28,12 +31,13 @@ from mig.kernel.ptrace import U64, Tracee, user_regs_struct
 
 NR_CLONE, NR_VFORK, NR_CLONE3 = 56, 58, 435
 CLONE_VFORK = 0x4000
-NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP, NR_RESTART = 7, 35, 202, 230, 219
+NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT, NR_FUTEX, NR_CLOCK_NANOSLEEP, NR_RESTART = 7, 35, 128, 202, 230, 219
+_MAX_SIGTIMEDWAIT_S = 1.0
 TIMER_ABSTIME = 1
 FUTEX_WAIT, FUTEX_WAIT_BITSET = 0, 9
 FUTEX_CMD_MASK = 0x7F  # without FUTEX_PRIVATE_FLAG and FUTEX_CLOCK_REALTIME
 EINTR, ERESTARTSYS, ERESTARTNOHAND = -errno.EINTR & U64, -512 & U64, -514 & U64
-_NEVER_RESTARTED = {NR_POLL, 23, 34, NR_NANOSLEEP, 69, 70, NR_CLOCK_NANOSLEEP, 270, 271}
+_NEVER_RESTARTED = {NR_POLL, 23, 34, NR_NANOSLEEP, 69, 70, NR_SIGTIMEDWAIT, NR_CLOCK_NANOSLEEP, 270, 271}
 """The calls that any handler interrupts: also select, pause, msgsnd, msgrcv, pselect6 and ppoll."""
 _RESTARTABLE = {0, 1, 2, 16, 19, 20, 40, 42, 43, 44, 45, 46, 47, 61, 72, 73, 247, 257, 275, 288, 299, 307}
 """The calls that a handler without SA_RESTART interrupts: those that read, write, open, connect, accept, lock or wait for a child."""
@@ -63,7 +67,8 @@ def calls(threads: Iterable[tuple[int, int]]) -> list[Call]:
 def interrupted(waiting: Iterable[Call]) -> list[Call]:
     """Return the calls that a CRIU dump would make fail with EINTR, or take out of the reach of a signal."""
     named = (dataclasses.replace(c, nr=_resumed(c)) if c.nr == NR_RESTART else c for c in waiting)
-    return [c for c in named if _is_broken_by_criu(c.nr, c.args) or _restart_code(c.nr, c.args[1:4:2])]
+    found = (c for c in named if _is_broken_by_criu(c.nr, c.args) or _restart_code(c.nr, c.args[1:4:2]))
+    return [c for c in found if c.nr != NR_SIGTIMEDWAIT or repeated_timeout_s(c) <= _MAX_SIGTIMEDWAIT_S]
 
 
 def _resumed(c: Call) -> int:
@@ -134,10 +139,16 @@ def repeated_timeout_s(c: Call) -> float:
     """Return the timeout that one of the :func:`interrupted` calls starts again after each dump, or 0 if it has none."""
     if c.nr == NR_POLL:
         return max(0, ctypes.c_int(c.args[2]).value) / 1000
+    if c.nr == NR_SIGTIMEDWAIT:
+        return _seconds(c.tid, c.args[2])
     if c.nr not in (NR_NANOSLEEP, NR_CLOCK_NANOSLEEP) or not _is_broken_by_criu(c.nr, c.args):
         return 0.0
     request, remaining = c.args[:2] if c.nr == NR_NANOSLEEP else c.args[2:4]
-    seconds, nanoseconds = struct.unpack("=qq", (b"" if remaining else _read(c.tid, request, 16)) or bytes(16))
+    return 0.0 if remaining else _seconds(c.tid, request)
+
+
+def _seconds(tid: int, timespec: int) -> float:
+    seconds, nanoseconds = struct.unpack("=qq", _read(tid, timespec, 16) or bytes(16))
     return float(seconds + nanoseconds / 1e9)
 
 
@@ -153,7 +164,7 @@ def _is_broken_by_criu(nr: int, args: tuple[int, ...]) -> bool:
     if nr == NR_FUTEX:
         # only with a timeout; FUTEX_WAIT's is relative and leaves no remainder: EINTR, which its callers must expect, is the better answer
         return args[3] != 0 and args[1] & FUTEX_CMD_MASK != FUTEX_WAIT
-    return nr in (NR_POLL, NR_NANOSLEEP)
+    return nr in (NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT)
 
 
 def again(call: Call, ax: int) -> dict[str, int] | None:

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from mig.errors import MoveFailed
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import Servant, migrate, servant
@@ -27,7 +28,7 @@ TIMED = {
     "sleep": "libc.sleep(3600)", "nanosleep": "libc.nanosleep(hour, None)", "poll": "libc.poll((ctypes.c_int * 2)(r, 1), 1, 3600000)",
     "sem_timedwait": "libc.sem_timedwait(semaphore, later)",
 }  # fmt: skip
-CALLS = {**TIMED, "pause": "libc.pause()", "read": "libc.read(r, semaphore, 1)"}
+CALLS = {**TIMED, "pause": "libc.pause()", "read": "libc.read(r, semaphore, 1)", "sigwaitinfo": "libc.sigwaitinfo(bytes(128), None)"}
 
 
 def wait_for_state(lab: LabUnderTest, s: Servant, state: str) -> None:
@@ -73,7 +74,7 @@ def test_a_handler_interrupts_the_wait_of_a_job_that_was_moved_while_stopped(lab
 
 
 @pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])
-@pytest.mark.parametrize("call", ["sleep", "pause", "read"])
+@pytest.mark.parametrize("call", ["sleep", "pause", "read", pytest.param("sigwaitinfo", marks=pytest.mark.long)])
 def test_so_does_one_for_a_signal_during_the_freeze(lab: LabUnderTest, faults: Faults, call: str, arrives: bool) -> None:
     with servant(lab) as s, ThreadPoolExecutor(1) as pool:
         block(lab, s, CALLS[call])
@@ -118,3 +119,21 @@ def test_a_timeout_that_checkpoints_keep_from_expiring_is_reported(lab: LabUnder
         s.do("threading.Thread(target=poll, daemon=True).start()")
         s.move("n2")
         lab.wait_for(is_reported_after_a_checkpoint, "its user is told")
+
+
+@pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])
+def test_a_sigtimedwait_that_expires_in_the_pause_returns_no_signal(lab: LabUnderTest, faults: Faults, arrives: bool) -> None:
+    """After EINTR, Python 3.11 returns an uninitialized siginfo if the timeout has passed."""
+    with servant(lab) as s:
+        s.do("signal.pthread_sigmask(signal.SIG_BLOCK, [34, 35]); got = []")
+        s.do("def take():\n while 35 not in got:\n  if info := signal.sigtimedwait([34, 35], 0.005): got.append(info.si_signo)")
+        s.do("(thread := threading.Thread(target=take)).start()")
+        for source, to in (("n1", "n2"), ("n2", "home")):
+            if not arrives:
+                faults.set(source, "before_commit", "fail")
+                with pytest.raises(MoveFailed):
+                    lab.ask("n1", "migrate", wait=PATIENCE, pid=s.pid, to=to)
+                faults.clear(source, "before_commit")
+            s.move(to)
+        lab.signal("n1", s.pid, signal.SIGRTMIN + 1)
+        assert s.ask("thread.join(), got") == (None, [35])
