@@ -110,6 +110,8 @@ def spawn(fuse: int, sock: socket.socket, down: int, abort: int) -> int:
         libc.pdeathsig(signal.SIGTERM)
         if os.getppid() == parent:
             _carry(fuse, sock, down)
+        else:
+            write_all(abort, b"1")
         status = 0
     except (_Ended, OSError):
         status = 0  # the other side is gone, which is how pumps end
