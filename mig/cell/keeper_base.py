@@ -27,7 +27,7 @@ from mig.messages.message import Message
 from mig.messages.migration import Abort, Aborted, Failed, Go, KeepersRequest, Known, Running
 from mig.migration.journal import ABORTED, PREPARED, Journal
 from mig.model import GuestState, NodeInfo
-from mig.os_errors import explain_exception, failure, shortage
+from mig.os_errors import explain_exception, failure
 from mig.tasks import Tasks, beat, lasting
 from mig.trust import links
 
@@ -165,7 +165,7 @@ class KeeperBase:
         else:
             self.journal.conclude(ABORTED)
         with contextlib.suppress(OSError):
-            if not isinstance(why, (MoveAborted, EOFError, OSError)) or shortage(why):
+            if not isinstance(why, (MoveAborted, EOFError, ConnectionError)):
                 await self._send(Failed(error=explain_exception(why).to_wire()))
             await self._send(Aborted())
         self.close()

@@ -158,6 +158,8 @@ class Destination:
             raise CannotMove(f"{self.node.name} does not take it", reasons=[str(r) for r in Refused.from_map(m).reasons])
         if m.get("op") == Failed.op:
             raise self._failure(m)
+        if m.get("op") == Aborted.op:
+            raise PeerError(f"{self.node.name} has aborted the move", hint=f"the cause is in /run/mig/log on {self.node.name}")
         raise PeerError(f"{self.node.name} answered {m.get('op')!r} where '{due.op}' was expected")
 
     def _failure(self, m: wire.Map) -> PeerError:

@@ -72,6 +72,19 @@ def test_failure_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults, 
     moves_on(job, leg)
 
 
+@pytest.mark.thorough
+def test_the_user_learns_of_an_os_error_at_the_destination(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    faults.set("n2", "before_restore", "hang")
+    with ThreadPoolExecutor(1) as pool:
+        move = pool.submit(job.migrate, "n2")
+        lab.wait_for(lambda: faults.hit("n2", "before_restore"), "the images have arrived")
+        lab.run("n2", "cd /run/mig/work/*/img && for f in mm-*.img; do rm $f && mkdir $f; done", check=True)
+        faults.clear("n2", "before_restore")
+    assert move.result().returncode == 4 and "IsADirectoryError" in move.result().stderr, move.result().stderr
+    job.runs_once(HOME)
+    moves_on(job, "first")
+
+
 @pytest.mark.parametrize(("leg", "points"), spread(DESTINATION))
 @pytest.mark.thorough
 def test_death_of_the_destination_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults, leg: str, points: tuple[str, ...]) -> None:
