@@ -49,6 +49,8 @@ class _Record:
 
     def update(self, oldest_ns: int) -> None:
         new, is_overrun = self._recorder.take(since_ns=max(oldest_ns, self.since_ns))
+        while self.unmatched and self.unmatched[0].time_ns < oldest_ns:
+            self.unmatched.popleft()
         self.unmatched += new
         if is_overrun or len(new) > _MAX_SIGNALS:
             self.overrun_ns = now_ns()
