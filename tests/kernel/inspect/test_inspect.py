@@ -42,7 +42,7 @@ def test_privileges(code: str, told: list[str]) -> None:
 
 
 def test_a_plain_process() -> None:
-    with running("m = bytearray(20 << 20)") as p:
+    with running("m = bytearray(20 << 20)\nwhile not os.times().user: pass") as p:
         f = gather(p.pid)
     assert f.reasons == [] and f.externals == [] and f.shared_files == []
     assert (f.pid, f.ppid, f.pgid, f.sid) == (p.pid, os.getpid(), p.pid, p.pid)
