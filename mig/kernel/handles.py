@@ -5,12 +5,15 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import time
 
 from mig.kernel.libc import oserror
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _AT_EMPTY_PATH, _AT_HANDLE_FID = 0x1000, 0x200
 _MOST = 128
+_CREATION_S = 2.0
+"""How long ENOMEM is retried. iget_locked() also fails with it while a new file is being created with the handle's inode number."""
 
 
 class _Handle(ctypes.Structure):
@@ -36,7 +39,9 @@ def opened(handle: bytes, directory: int) -> int:
     Raises ``OSError`` (``ESTALE``) if the file no longer exists.
     """
     whole = _Handle.from_buffer_copy(handle.ljust(ctypes.sizeof(_Handle), b"\0"))
-    fd = int(_libc.open_by_handle_at(directory, ctypes.byref(whole), os.O_PATH | os.O_CLOEXEC))
-    if fd < 0:
-        oserror("open_by_handle_at")
+    deadline = time.monotonic() + _CREATION_S
+    while (fd := int(_libc.open_by_handle_at(directory, ctypes.byref(whole), os.O_PATH | os.O_CLOEXEC))) < 0:
+        if ctypes.get_errno() != errno.ENOMEM or time.monotonic() > deadline:
+            oserror("open_by_handle_at")
+        time.sleep(0.001)
     return fd

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Iterator
@@ -99,11 +100,12 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
     ``before``: bytes of :attr:`Changes.before` that the guard offers.
     """
     taken, is_over = Outcome(), False
-    with syscalls.as_root():
-        touches = Touches.read(kept)
-        spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
-    putting = ResultApplier(root, changed, f"{kept}/came-back", apart)
-    try:
+    with contextlib.ExitStack() as held:
+        with syscalls.as_root():
+            touches = Touches.read(kept)
+            spool = held.enter_context(os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b"))
+        putting = ResultApplier(root, changed, f"{kept}/came-back", apart)
+        held.callback(lambda: putting.close(over=is_over))
         putting.open_files(touches)
         digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.changed_files()]
         packed = wire.dumps({"own": digests})
@@ -136,9 +138,6 @@ def _take(conn: socket.socket, kept: str, changed: Changes, before: int, root: s
             files.write_atomically(Path(kept, _WHOLE), wire.dumps(vars(taken)))
         is_over = True
         return taken
-    finally:
-        putting.close(over=is_over)
-        spool.close()
 
 
 def _spooled(spool: BinaryIO) -> Iterator[tuple[int, bytes | bytearray, int]]:
