@@ -40,6 +40,7 @@ def dump(pid: int, img_fd: int, freeze_cgroup: str, external: Collection[str] = 
     req.opts.pid = pid
     req.opts.leave_running = True  # with a frozen cgroup: neither killed nor stopped, and still frozen
     req.opts.freeze_cgroup = freeze_cgroup
+    req.opts.cgroup_dump_controller.append("")  # v2 only: CRIU fails if a v1 group changes during the dump, as omdiscd's CPU shares do
     req.opts.notify_scripts = True  # see mig.criu.links
     req.opts.external.extend(external)
     return req

@@ -8,7 +8,9 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ import pytest
 from mig.criu import build_ids, images, layout, options
 from mig.criu.dumper import Dumper
 from mig.criu.log import CriuError
-from mig.kernel import cgroup, procfs
+from mig.kernel import cgroup, mounts, procfs
 from mig.messages.dump_helper import Dumped, Memory
 from tests.support.kernel.criu_guest import Guest, Start, guests
 from tests.support.waiting import until
@@ -201,3 +203,30 @@ def test_criu_sets_no_breakpoint(start: Start, monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(dump_once(g, g.pid, g.group.path))
     log = (g.images / "dump.log").read_text()
     assert "Expecting exit" in log, "it stops at the system calls before the one that it looks for"
+
+
+def test_a_dump_succeeds_while_the_guest_changes_its_v1_group(start: Start) -> None:
+    """omdiscd changes the group when a move begins. CRIU reads the groups twice, from inside and from outside, and compares them."""
+    g, done = start("count"), threading.Event()
+    groups = [Path(cpu.where, g.group.path.name + side) for side in "ab"] if (cpu := mounts.v1_cpu()) else []
+
+    def regroup() -> None:
+        for group in groups:
+            group.mkdir()
+        while groups and not done.is_set():
+            for group in groups:
+                (group / "cgroup.procs").write_text(str(g.pid))
+
+    with ThreadPoolExecutor(1) as pool:
+        regrouping = pool.submit(regroup)
+        try:
+            for _ in range(10):
+                g.dump()
+        finally:
+            done.set()
+            g.end()
+            regrouping.exception()
+            for group in groups:
+                group.rmdir()
+    _, (entry,) = images.read_entries(g.images / "cgroup.img", layout.image("cgroup").cgroup_entry)
+    assert {member.name for of_task in entry.sets for member in of_task.ctls} == {""}, "only the unified hierarchy"
