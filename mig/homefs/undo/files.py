@@ -15,6 +15,7 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
+from mig.os_errors import shortage
 
 _PUNCH = 0x3
 """The fallocate(2) mode FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE."""
@@ -90,22 +91,32 @@ def open_kept(kept: str, key: r.Key, near: bytes) -> int:
     ``near`` is an absolute path on the file's mount, which need not exist.
     """
     with syscalls.as_root():
-        with contextlib.suppress(OSError, ValueError), by_handle(bytes.fromhex(os.readlink(f"{kept}.handle")), near) as fd:  # none, or torn
-            if fd >= 0 and ((st := os.stat(fd)).st_dev, st.st_ino) == key:
-                return os.dup(fd)
+        try:
+            with by_handle(bytes.fromhex(os.readlink(f"{kept}.handle")), near) as fd:
+                if fd >= 0 and ((st := os.stat(fd)).st_dev, st.st_ino) == key:
+                    return os.dup(fd)
+        except (OSError, ValueError) as e:  # there is no handle, or it is torn
+            if shortage(e):
+                raise
         return os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
 
 
 @contextlib.contextmanager
 def by_handle(handle: bytes, near: bytes) -> Iterator[int]:
-    """Provide an O_PATH descriptor of a file that still has a name, or else -1.  ``near`` is as in :func:`open_kept`.  Needs root."""
+    """Provide an O_PATH descriptor of a file that still has a name, or else -1.  ``near`` is as in :func:`open_kept`.
+
+    Needs root.  Raises ``OSError`` for a shortage.
+    """
     with contextlib.ExitStack() as held:
         while near != os.path.dirname(near) and not os.path.isdir(near):
             near = os.path.dirname(near)
         fd = -1
-        with contextlib.suppress(OSError):  # the handle is stale
+        try:
             held.callback(os.close, mount := os.open(near, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
             held.callback(os.close, fd := handles.opened(handle, mount))
+        except OSError as e:  # the handle is stale
+            if shortage(e):
+                raise
         yield fd if fd >= 0 and os.stat(fd).st_nlink else -1
 
 
