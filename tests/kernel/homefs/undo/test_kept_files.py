@@ -17,7 +17,8 @@ def test_a_lack_of_descriptors_does_not_replace_a_file_with_its_copy(tmp_path):
     (tmp_path / "other").hardlink_to(original)
     key = ((st := original.stat()).st_dev, st.st_ino)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as log, original.open() as file:
-        assert not files.keep(file.fileno(), kept := f"{log}/kept"), "another file system gets a copy"
+        kept = f"{log}/kept"
+        assert not files.keep(file.fileno(), kept), "another file system gets a copy"
         original.unlink()
         found = os.stat(fd := files.open_kept(kept, key, bytes(original)))
         os.close(fd)
