@@ -32,7 +32,8 @@ def _any_of(field: str, *globs: str) -> str:
 
 _path = functools.partial(_any_of, "filename.ustring")
 _RUNTIME = f"({_path('/proc/*')} && {_path('*/cgroup', '*/cgroups', '*/cpuset')}) || {_path('*/openmpi-mca-params.conf')}"
-_SELINUX = _any_of("pathname.ustring", "/selinux", "/sys/fs/selinux")
+_SELINUX = f"{_any_of('pathname.ustring', '/selinux', '/sys/fs/selinux')} || !{_any_of('pathname.ustring', '*')}"
+"""Up to Linux 6.18 a filter cannot read a string whose page is not mapped yet, as in libselinux's first probe. Such a call counts too."""
 
 
 @functools.cache
@@ -62,8 +63,12 @@ class MountTableReads:
         self._probing: set[int] = set()  # processes with an odd number of probes, whose next read is libffi's
         with contextlib.ExitStack() as recorders:
             self._reads, self._runtime_opens, self._probes = (
-                recorders.enter_context(contextlib.closing(Recorder(event, condition, [], cgroup=str(cgroup), pages=pages)))
-                for event, condition, pages in ((_OPENAT, _reads(), 8), (_OPENAT, _RUNTIME, 16), (_STATFS, _SELINUX, 16))
+                recorders.enter_context(contextlib.closing(Recorder(event, condition, fields, cgroup=str(cgroup), pages=pages)))
+                for event, condition, fields, pages in (
+                    (_OPENAT, _reads(), ["flags"], 8),
+                    (_OPENAT, _RUNTIME, [], 16),
+                    (_STATFS, _SELINUX, [], 16),
+                )
             )
             self._recorders = recorders.pop_all()
 
@@ -93,7 +98,7 @@ class MountTableReads:
             return reads, is_overrun
         others = []
         for sample, is_probe in sorted([*((s, False) for s in reads), *((s, True) for s in probes)]):
-            if is_probe or sample.pid in self._probing:
+            if is_probe or (sample.pid in self._probing and sample.values == (os.O_RDONLY,)):  # libffi sets no O_CLOEXEC
                 self._probing ^= {sample.pid}
             else:
                 others.append(sample)

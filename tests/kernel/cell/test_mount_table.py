@@ -6,6 +6,8 @@ import contextlib
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from mig.cell.resources.mount_table import MountTableReads
 from tests.support.traced_cgroup import group
 from tests.support.waiting import until
@@ -32,6 +34,26 @@ def test_only_programs_that_look_for_mounts_are_detected(group: Path) -> None:
             with contextlib.closing(MountTableReads(group)) as reads:
                 subprocess.run(command(group, script), stdout=subprocess.DEVNULL, check=True)
                 assert reads.read() == (script in READERS), script
+
+
+@pytest.mark.parametrize(
+    ("calls", "is_detected"),
+    [
+        ("probe(b'/selinux'); os.open('/proc/self/mounts', 0)", True),
+        ("probe(b'/sys/fs/selinux'); probe(b'/selinux'); c.fopen(b'/proc/mounts', b'r')", True),
+        ("probe(b'/selinux'); c.fopen(b'/proc/mounts', b'r')", False),
+    ],
+)
+def test_a_probe_counts_although_its_path_is_on_an_unmapped_page(group: Path, calls: str, is_detected: bool) -> None:
+    code = f"""import ctypes, mmap, os
+c = ctypes.CDLL(None)
+def probe(path):
+    os.write(fd := os.memfd_create('path'), path)
+    c.statfs((ctypes.c_char * 1).from_buffer(mmap.mmap(fd, 0)), ctypes.create_string_buffer(256))
+{calls}"""
+    with contextlib.closing(MountTableReads(group)) as reads:
+        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        assert reads.read() == is_detected
 
 
 def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
