@@ -408,10 +408,10 @@ def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider
     forger = lab.spawn("n2", [*map(str, argv)], uid=0)
     lab.wait_for(lambda: "\n" in lab.output("n2", forger), what="all is said")
     assert lab.output("n2", forger) == "said\n"
-    at_home.do("t.listen()")
+    at_home.do(f"server = socket.create_server(('', {taken}), reuse_port=True)")
     assert listener.communicate()[0] == f"{f'{outsider.home} {free}'.encode()}\n"
     hear = f"{TRY}\nprint(trying(lambda: hear('{outsider.home}', %d)))"
     assert outsider.run(["python3", "-c", hear % 22]) == "ConnectionRefusedError\n"
-    at_home.begin("t.accept()[0].sendall(b'home')")
+    at_home.begin("server.accept()[0].sendall(b'home')")
     assert outsider.run(["python3", "-c", hear % taken]) == "home\n"
     at_home.answer()

@@ -185,12 +185,12 @@ def servant(lab: Any, uid: int = 1000, **kwargs: Any) -> Iterator[Servant]:
 
 
 def unmirrored_port(port: int) -> str:
-    """Return an expression for a TCP socket that keeps listeners from ``port``, but seems shared to home, so that cells do not mirror it.
+    """Return an expression for a TCP socket that keeps listeners from ``port``, except its user's with SO_REUSEPORT.
 
-    The kernel remembers that a port was bound with SO_REUSEADDR, and checks the option again only at a listen.
+    It is connected to itself, so cells do not mirror it.
     """
-    reuse = "_s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, {})".format
-    return f"[_s := socket.socket(), {reuse(1)}, _s.bind(('', {port})), {reuse(0)}][0]"
+    reuse = "_s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)"
+    return f"[_s := socket.socket(), {reuse}, _s.bind(('', {port})), _s.connect(('127.0.0.1', {port}))][0]"
 
 
 class Shell:
