@@ -11,6 +11,7 @@ from pathlib import Path
 
 from mig import paths
 
+_CRIU_SHARED = ("criu/deleted_names.c", "criu/deleted_names.h", "criu/fifos.c", "criu/fifos.h")
 SOURCES = {
     "deputy": ("deputy/deputy.c", "deputy/syscalls.h", "deputy/signals.h"),
     "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h", "deputy/signals.h"),
@@ -21,8 +22,8 @@ SOURCES = {
     "step-start": ("step_start.c", "mosrun_start.c", "mosrun.h"),
     "locks.so": ("homefs/locks/owner_thread.c",),
     "pump.so": ("homefs/client/pump.c", "relay/shared.h"),
-    "sandbox.so": ("sandbox/preload.c", "criu/fifos.c", "criu/fifos.h"),
-    "shim.so": ("criu/shim.c", "criu/as_owner.c", "criu/job_control.c", "criu/epoll_files.c", "criu/fifos.c", "criu/fifos.h"),
+    "sandbox.so": ("sandbox/preload.c", *_CRIU_SHARED),
+    "shim.so": ("criu/shim.c", "criu/as_owner.c", "criu/job_control.c", "criu/epoll_files.c", *_CRIU_SHARED),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (

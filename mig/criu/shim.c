@@ -34,8 +34,7 @@
  * 9. Connections that travel beside the images (mig.network.plain).  The file "pl" in the directory MIG_FAKE lists them by device and inode,
  *    in ascending order: CRIU finds neither their descriptors nor that an epoll descriptor watches them.
  *
- * 10. For a dump of a file of /dev/shm that has lost the name by which it was opened and has another in the same directory, as every
- *    semaphore that sem_open(3) creates.  CRIU is told that other name; it would make a link of its own, which no checkpoint can keep.
+ * 10. Files that /proc shows as deleted although they have a name: see deleted_names.c.
  *
  * 11. Some calls are made as the user of the tree: see as_owner.c.
  *
@@ -79,6 +78,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "deleted_names.h"
 #include "fifos.h"
 
 /* which source this was compiled from: mig.criu.layout compares, because an older shim hides nothing and says nothing */
@@ -379,47 +379,11 @@ struct dirent64 *readdir64(DIR *dir)
 	}
 }
 
-/* replaces the last part of "DIRECTORY/NAME" by another name of the file in that directory; false when there is none */
-static int other_name(char *path, size_t size, const struct stat *file)
-{
-	char *name = strrchr(path, '/') + 1;
-	struct dirent64 *entry;
-	struct stat other;
-	int found = 0;
-
-	*name = 0;
-	DIR *dir = opendir(path);
-	if (!dir)
-		return 0;
-	for (int all = 0; all < 2 && !found; all++) { /* on a host d_ino may differ from st_ino */
-		rewinddir(dir);
-		while (!found && (entry = readdir64(dir)))
-			found = (all || entry->d_ino == file->st_ino) && !fstatat(dirfd(dir), entry->d_name, &other, AT_SYMLINK_NOFOLLOW) &&
-				other.st_dev == file->st_dev && other.st_ino == file->st_ino && strlen(entry->d_name) < size - (size_t)(name - path);
-	}
-	if (found)
-		strcpy(name, entry->d_name);
-	closedir(dir);
-	return found;
-}
-
 ssize_t readlink(const char *restrict link, char *restrict target, size_t size)
 {
-	static const char shm[] = "/dev/shm/", gone[] = " (deleted)";
-	ssize_t n = shim_syscall(SYS_readlink, (long)link, (long)target, (long)size, 0, 0, 0), tail = sizeof gone - 1;
-	char path[4096];
-	struct stat file;
+	ssize_t n = shim_syscall(SYS_readlink, (long)link, (long)target, (long)size, 0, 0, 0);
 
-	if (n < (ssize_t)sizeof shm + tail || n >= (ssize_t)sizeof path || memcmp(target, shm, sizeof shm - 1) ||
-	    memcmp(target + n - tail, gone, (size_t)tail) || !getenv("MIG_FAKE"))
-		return n;
-	int saved = errno;
-	memcpy(path, target, (size_t)n);
-	path[n] = 0;
-	if (!stat(link, &file) && S_ISREG(file.st_mode) && file.st_nlink && other_name(path, size < sizeof path ? size : sizeof path, &file))
-		memcpy(target, path, (size_t)(n = (ssize_t)strlen(path)));
-	errno = saved;
-	return n;
+	return getenv("MIG_FAKE") ? use_existing_name(link, target, n, size) : n;
 }
 
 int fstat64(int fd, struct stat64 *file)

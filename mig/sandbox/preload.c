@@ -30,6 +30,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "../criu/deleted_names.h"
 #include "../criu/fifos.h"
 
 #define NEXT(name) ((__typeof__(name) *)dlsym(RTLD_NEXT, #name))
@@ -84,7 +85,7 @@ ssize_t readlink(const char *restrict link, char *restrict target, size_t size)
 	if (syscall(SYS_statx, AT_FDCWD, link, AT_STATX_DONT_SYNC, STATX_TYPE, &file))
 		return -1;
 	n = snprintf(target, size, "%s%s", S_ISCHR(file.stx_mode) ? "" : view, inside);
-	return (size_t)n < size ? n : (ssize_t)size;
+	return (size_t)n < size ? use_existing_name(link, target, n, size) : (ssize_t)size;
 }
 
 static int open_below(int root, const char *path, int flags, int mode)

@@ -184,3 +184,20 @@ def test_a_move_that_is_given_up_leaves_no_name(lab: Any) -> None:
             point.unlink()
             assert s.ask("wrong()") == [], to
             s.move(to)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("earlier", [[], ["n3"]], ids=["from home", "from a host"])
+def test_a_file_that_only_seems_deleted_keeps_its_name(lab: Any, earlier: list[str]) -> None:
+    with servant(lab) as s:
+        for node in earlier:
+            s.move(node)
+        s.do("import tempfile; top = tempfile.mkdtemp(dir='/tmp'); f = open(name := top + '/file', 'w+b', 0); f.write(b'data')")
+        s.do("mapped = mmap.mmap(f.fileno(), 0); shown = lambda: os.readlink(f'/proc/self/fd/{f.fileno()}').removeprefix(name)")
+        s.do("os.link(name, top + '/other'); os.unlink(name); os.rename(top + '/other', name); os.chmod(top, 0o500)")
+        assert s.ask("shown()") == " (deleted)"
+        for node in ("n2", "home"):
+            s.move(node)
+            s.do(f"mapped[:2] = b'{node[:2]}'; mapped.flush()")
+            assert s.ask("shown(), os.listdir(top), open(name).read()") == ("", ["file"], f"{node[:2]}ta")
+        s.do("os.chmod(top, 0o700); os.unlink(name); os.rmdir(top)")
