@@ -19,7 +19,6 @@ from typing import Any
 
 from mig import timeouts
 from mig.channels.tty_modes import EXTPROC, TIOCPKT, all_unread, open_slave
-from mig.kernel.fullio import write_all
 
 TIOCGPKT, TIOCGPTLCK = 0x80045438, 0x80045439
 MOST = 1 << 16
@@ -31,6 +30,8 @@ _SMALL, _LARGEST = 256, 3584
 """The driver allocates buffers by the size of a write, and a last one of any size while it is within its limit. So small writes followed
 by a large one fit the most."""
 _POLL_S = 0.001
+_QUIET_POLLS = 100
+"""Polls in which a preempted worker gets a CPU again. They are counted and not timed, because they too take longer under load."""
 _DISABLED = b"\0"
 """The value of a special character that is turned off."""
 
@@ -140,10 +141,9 @@ def _to_slave(master: int) -> bytes:
     modes = termios.tcgetattr(master)
     keys, slave, lines, rest = Keys(modes), open_slave(master), list[bytes](), b""
     try:
-        if all_unread(slave):
-            _wait_for_worker()
-        readable = all_unread(slave)  # without an incomplete line
-        may_be_full = readable >= (_CAPACITY // 2 if keys.by_lines else _CAPACITY)
+        threshold = _CAPACITY // 2 if keys.by_lines else _CAPACITY
+        readable = _settled(slave, threshold)  # without an incomplete line
+        may_be_full = readable >= threshold
         reading = _literal(modes) if may_be_full else [*modes]  # a read lets in the input that waits
         if keys.by_lines:
             termios.tcsetattr(slave, termios.TCSANOW, reading)
@@ -168,18 +168,17 @@ def _to_slave(master: int) -> bytes:
     return b"".join(map(keys.line, lines)) + keys.escaped(rest[:processed]) + rest[processed:]
 
 
-def _wait_for_worker() -> None:
-    """Let the kernel's worker process what was written to any pty so far.
+def _settled(slave: int, threshold: int) -> int:
+    """Return the readable bytes of a slave. If its queue may be full, wait until the kernel's worker has stopped adding to them.
 
-    The kernel waits for it only for a terminal without input. So queue work for a new one, which runs after the earlier work.
+    The kernel waits for the worker only for a terminal without input, and does not tell whether it has work left.
     """
-    master, slave = os.openpty()
-    try:
-        write_all(master, b"\n")
-        all_unread(slave)
-    finally:
-        os.close(master)
-        os.close(slave)
+    readable, polls = all_unread(slave), 0
+    while threshold <= readable < _CAPACITY and polls < _QUIET_POLLS:
+        time.sleep(_POLL_S)
+        before, readable = readable, all_unread(slave)
+        polls = polls + 1 if readable == before else 0
+    return readable
 
 
 class Keys:

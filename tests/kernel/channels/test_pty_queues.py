@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import select
@@ -138,6 +139,31 @@ def test_input_that_the_kernel_has_yet_to_process_is_translated():
                 time.sleep(0.001)
             os.write(master, b"late\r")
             assert pty_queues.take(master)[0].endswith(b"a line\nlate\n")
+
+
+def test_input_that_a_preempted_worker_delivers_late_is_translated(monkeypatch):
+    """A write stands for the worker: it comes once the queue has looked unchanged five times, or else after the change of modes."""
+    looks, literal, late = itertools.count(1), pty_queues._literal, [b"latX\x7fe\r\x04"]
+
+    def look(fd):
+        if next(looks) == 5 and late:
+            os.write(master, late.pop())
+        return all_unread(fd)
+
+    def switch(modes):
+        if late:
+            termios.tcsetattr(slave, termios.TCSANOW, literal(modes))
+            os.write(master, late.pop())
+        return literal(modes)
+
+    with silent_pty() as (master, slave):
+        os.write(master, b"a line\n" * 400)
+        while all_unread(slave) < 2800:
+            time.sleep(0.001)
+        monkeypatch.setattr(pty_queues, "all_unread", look)
+        monkeypatch.setattr(pty_queues, "_literal", switch)
+        pty_queues.put_back(master, *pty_queues.take(master))
+        assert reads(slave)[400:] == [b"late\n", b""]
 
 
 def test_a_terminal_whose_master_edits_the_lines_gets_no_end_of_file():
