@@ -28,18 +28,23 @@ class DeathSignals:
         self._unreported: list[int] = []
         self._latest: int | None = None
         self._has_warned = False
-        self._due = asyncio.Event()
+        self._due, self._in_order = asyncio.Event(), asyncio.Lock()
 
     async def report(self, guest: Guest, tell: Callable[[Message], Awaitable[None]]) -> None:
         """Report the requests of the guest's root, until cancelled."""
         while self._calls is not None:
             await local_calls.wait_for_hit(self._calls, wake=self._due)
+            await self.flush(guest, tell)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def flush(self, guest: Guest, tell: Callable[[Message], Awaitable[None]]) -> None:
+        """Report the requests so far."""
+        async with self._in_order:
             self._collect(guest)
             self._due.clear()
             own, self._unreported = self._unreported, []
             for sig in dict.fromkeys(own[:1] + own[-1:]):  # the first may be the restore's, at which home cancels the deputy's
                 await tell(ParentDeathSignal(sig=sig))
-            await asyncio.sleep(_PAUSE_S)
 
     def latest(self, guest: Guest, known: int = 0) -> int:
         """Return the signal that the guest's root wants now, or 0. ``known`` is the result if it has made no request here."""
