@@ -6,6 +6,7 @@ version of pycriu does not know survive.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import socket
@@ -26,10 +27,8 @@ MAGIC_BYTES = 8
 LENGTH = struct.Struct("<I")
 
 FL_POSIX, FL_FLOCK, FL_OFD = 1, 2, 4
-NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 128, 202, 230
 _EXTERN, _CALLBACK = 1, 4  # USK_EXTERN: the end of a connection that stays; USK_CALLBACK: somebody else sees to this one
 TCP_LISTEN = 10
-_EINTR = 2**64 - 4
 _PE_LAZY, PE_PRESENT = 2, 4
 COUNT_BEFORE_4_2 = 2
 """The number of the field in which CRIU up to 4.1 counts the pages of an entry."""
@@ -42,6 +41,7 @@ class InterruptedCall(Protocol):
     def tid(self) -> int: ...
     @property
     def nr(self) -> int: ...
+    def again(self, ax: int) -> dict[str, int] | None: ...
 
 
 @record(frozen=True)
@@ -164,25 +164,21 @@ def is_rewound(img_dir: str | os.PathLike[str], tid: int) -> bool:
 def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[InterruptedCall]) -> list[int]:
     """Patch the images to restart the system calls that CRIU turned into EINTR. Return the TIDs of the patched threads.
 
-    CRIU cannot save the kernel's restart_block, so nanosleep, clock_nanosleep, poll and timed futex waits would see EINTR without a
-    signal. Each such thread is rewound to its ``syscall`` instruction. A sleep continues with the remaining time if it asked for that;
-    otherwise, and for poll and sigtimedwait, the full timeout restarts. ``calls`` was recorded *before* the dump and uses the images' TIDs.
+    Each is rewound to its ``syscall`` instruction. ``calls`` was recorded *before* the dump and uses the images' TIDs.
     """
     cls, mended = layout.image("core").core_entry, []
     for call in calls:
         path = Path(img_dir) / f"core-{call.tid}.img"
-        if call.nr not in (NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT, NR_FUTEX, NR_CLOCK_NANOSLEEP) or not path.exists():
+        if call.again(-errno.EINTR) is None or not path.exists():
             continue
         magic, (core,) = read_entries(path, cls)
         regs = core.thread_info.gpregs
-        if regs.ax != _EINTR:
+        if (arguments := call.again(regs.ax)) is None:
             continue  # a call that CRIU restarts by itself
         regs.ip -= 2
         regs.ax = regs.orig_ax = call.nr
-        if call.nr == NR_NANOSLEEP and regs.si:
-            regs.di = regs.si
-        elif call.nr == NR_CLOCK_NANOSLEEP and regs.r10:
-            regs.dx = regs.r10
+        for name, value in arguments.items():
+            setattr(regs, name, value)
         write_entries(path, magic, [core])
         mended.append(call.tid)
     return mended

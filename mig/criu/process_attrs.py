@@ -38,6 +38,7 @@ _SPECULATION = {
 _OF_THE_KERNEL = ("[vdso]", "[vvar]", "[vvar_vclock]", "[vsyscall]")
 _NONE = "0 kB"
 _KEYS = "memory protection key"
+_NR_FUTEX = 202
 _FUTEX_COMMAND, _PI_FUTEXES = 0x7F, {6: 1, 7: 1, 8: 1, 11: 2, 12: 2, 13: 1}
 """How many futexes FUTEX_LOCK_PI, UNLOCK_PI, TRYLOCK_PI, WAIT_REQUEUE_PI, CMP_REQUEUE_PI and LOCK_PI2 take."""
 _LATER = 0
@@ -253,7 +254,7 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
 
 def add_futexes(settings: list[Setting], cores: Mapping[int, Any]) -> None:
     """Add the priority-inheriting futex call with which each thread in ``cores`` resumes to ``settings``, creating entries as needed."""
-    calls = ((tid, regs) for tid, core in cores.items() if (regs := core.thread_info.gpregs).ax == images.NR_FUTEX)
+    calls = ((tid, regs) for tid, core in cores.items() if (regs := core.thread_info.gpregs).ax == _NR_FUTEX)
     futexes = {tid: [regs.di, regs.r8][:count] for tid, regs in calls if (count := _PI_FUTEXES.get(regs.si & _FUTEX_COMMAND))}
     settings += [Setting(tid) for tid in futexes.keys() - {s.tid for s in settings}]
     for s in settings:

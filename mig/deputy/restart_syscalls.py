@@ -7,8 +7,8 @@ is recorded before the dump, and the thread is rewound to repeat it afterwards.
 This is exact for sleeps that report their remaining time (``rem``), waits without a timeout, and waits for an absolute time. A sleep or
 poll with a relative timeout and no ``rem`` restarts its full timeout, so it returns late.
 
-The freeze alone makes ``sigtimedwait`` fail with EINTR. Python 3.11 then returns a signal that nobody has sent, if the timeout has expired
-meanwhile. So that call is restarted too, unless its timeout is long: callers repeat it with the remaining time, which is more exact.
+Any freeze or ptrace stop makes ``sigtimedwait`` fail with EINTR. Python 3.11 then returns a signal that nobody has sent, if the timeout has
+expired meanwhile. So that call is restarted too, unless another program has a long timeout: it can repeat the call with the remaining time.
 
 CRIU rewinds the other blocked calls itself. A rewound thread is not in its call, so a signal handler that runs first would not interrupt
 it, and ``pause`` would wait forever. Therefore such a thread gets the kernel's own restart code back.
@@ -53,6 +53,17 @@ class Call:
     nr: int
     args: tuple[int, ...]
 
+    def again(self, ax: int) -> dict[str, int] | None:
+        """Return the arguments to change (in CRIU's names: di, dx), so that a repetition of the call takes the remaining time.
+
+        Return None unless the result ``ax`` is CRIU's EINTR, in which case nothing may be changed.
+        """
+        if ax & U64 != EINTR or not _is_broken_by_criu(self.nr, self.args):
+            return None
+        if self.nr == NR_NANOSLEEP and self.args[1]:
+            return {"di": self.args[1]}
+        return {"dx": self.args[3]} if self.nr == NR_CLOCK_NANOSLEEP and self.args[3] else {}
+
 
 def calls(threads: Iterable[tuple[int, int]]) -> list[Call]:
     """Return the system calls that these (pid, tid) pairs are in. Call this while they are frozen, before the dump."""
@@ -68,7 +79,21 @@ def interrupted(waiting: Iterable[Call]) -> list[Call]:
     """Return the calls that a CRIU dump would make fail with EINTR, or take out of the reach of a signal."""
     named = (dataclasses.replace(c, nr=_resumed(c)) if c.nr == NR_RESTART else c for c in waiting)
     found = (c for c in named if _is_broken_by_criu(c.nr, c.args) or _restart_code(c.nr, c.args[1:4:2]))
-    return [c for c in found if c.nr != NR_SIGTIMEDWAIT or repeated_timeout_s(c) <= _MAX_SIGTIMEDWAIT_S]
+    return [c for c in found if c.nr != NR_SIGTIMEDWAIT or _repeats_sigtimedwait(c.tid, c.args[2])]
+
+
+def _repeats_sigtimedwait(tid: int, timeout: int) -> bool:
+    with contextlib.suppress(ProcessLookupError):
+        return _seconds(tid, timeout) <= _MAX_SIGTIMEDWAIT_S or procfs.maps_name(tid, b"python3")
+    return False
+
+
+def restart_sigtimedwait(thread: Tracee) -> None:
+    """Make a stopped thread repeat the ``sigtimedwait`` that its stop has interrupted, if any. A signal handler still interrupts it."""
+    regs = thread.getregs()
+    if regs.orig_rax == NR_SIGTIMEDWAIT and regs.rax == EINTR and _repeats_sigtimedwait(thread.tid, regs.rdx):
+        regs.rax = ERESTARTNOHAND
+        thread.setregs(regs)
 
 
 def _resumed(c: Call) -> int:
@@ -164,22 +189,7 @@ def _is_broken_by_criu(nr: int, args: tuple[int, ...]) -> bool:
     if nr == NR_FUTEX:
         # only with a timeout; FUTEX_WAIT's is relative and leaves no remainder: EINTR, which its callers must expect, is the better answer
         return args[3] != 0 and args[1] & FUTEX_CMD_MASK != FUTEX_WAIT
-    return nr in (NR_POLL, NR_NANOSLEEP, NR_SIGTIMEDWAIT)
-
-
-def again(call: Call, ax: int) -> dict[str, int] | None:
-    """Return the register changes (in CRIU's names: ax, orig_ax, di, dx) that make the thread repeat its call with the remaining time.
-
-    Return None if the call did not fail with EINTR, in which case nothing may be changed.
-    """
-    if ax & U64 != EINTR or not _is_broken_by_criu(call.nr, call.args):
-        return None
-    regs = {"ax": ERESTARTNOHAND, "orig_ax": call.nr}
-    if call.nr == NR_NANOSLEEP and call.args[1]:
-        regs["di"] = call.args[1]
-    elif call.nr == NR_CLOCK_NANOSLEEP and call.args[3]:
-        regs["dx"] = call.args[3]
-    return regs
+    return nr in (NR_POLL, NR_NANOSLEEP)
 
 
 def restart_and_thaw(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
@@ -206,10 +216,10 @@ def restart_and_thaw(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
 
 def _rewind(call: Call, tracee: Tracee) -> None:
     regs = tracee.getregs()
-    changes = again(call, regs.rax)
-    if changes is not None:
-        for name, value in changes.items():
-            setattr(regs, name if name == "orig_ax" else "r" + name, value & U64)
+    if (arguments := call.again(regs.rax)) is not None:
+        regs.rax, regs.orig_rax = ERESTARTNOHAND, call.nr
+        for name, value in arguments.items():
+            setattr(regs, "r" + name, value)
         tracee.setregs(regs)
     elif regs.rax == regs.orig_rax == call.nr and _reenter(call.tid, regs):
         tracee.setregs(regs)

@@ -3,7 +3,8 @@
 A write to a full pipe, socket or terminal blocks until all data is written. The freezer or ptrace wakes the thread, and the kernel
 returns the partial count, as after Ctrl-Z and ``fg``. A program that ignores the count loses data. So the rest is written on its behalf
 before it sees the result: by enlarging the buffer if possible, and otherwise as fast as the reader allows. A receive with MSG_WAITALL
-is completed likewise, and a short read of /dev/zero or of random bytes is repeated. :mod:`.short_copies` has the other calls.
+is completed likewise. A short read of /dev/zero or of random bytes is repeated, as is ``sigtimedwait`` (:mod:`.restart_syscalls`).
+:mod:`.short_copies` has the other calls.
 
 Transfers that stay short are reported to :mod:`mig.losses`.
 """
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple
 
 from mig import losses
 from mig.deputy import short_copies
-from mig.deputy.restart_syscalls import Call, calls
+from mig.deputy.restart_syscalls import NR_SIGTIMEDWAIT, Call, calls, restart_sigtimedwait
 from mig.deputy.short_copies import MOST, Rest
 from mig.deputy.transfer_ends import End, StreamSocket, blocking_end
 from mig.errors import CannotMove, MoveFailed
@@ -234,6 +235,7 @@ class _Held:
         transfer = None
         try:
             with contextlib.suppress(ProcessLookupError):  # not in a stop yet, or killed
+                restart_sigtimedwait(thread)
                 transfer = ended_early(thread) or short_copies.ended_early(thread)
         finally:
             if transfer is None:
@@ -270,7 +272,7 @@ class _Held:
 
 
 def _is_suspect(c: Call) -> bool:
-    return c.nr in short_copies.CALLS or _transfers_all(c.nr, c.args) or bool(_generates(c.tid, c.nr, c.args))
+    return c.nr in (*short_copies.CALLS, NR_SIGTIMEDWAIT) or _transfers_all(c.nr, c.args) or bool(_generates(c.tid, c.nr, c.args))
 
 
 def _detach(thread: Tracee) -> bool:

@@ -117,8 +117,8 @@ class Freezer:
                 if comparing and (is_late or was_frozen or comparing.is_stopped() or not self.may_resume()):
                     self._risk_comparison(comparing.describe())
                     return
-                failed, self.calls = [c for c in self.calls if c.nr == restart_syscalls.NR_SIGTIMEDWAIT], []  # the kernel restarts the rest
-                restart_syscalls.restart_and_thaw(failed, self.group.thaw)
+                self.calls = []  # without a dump, the kernel restarts them
+                self.group.thaw()
                 if is_late:
                     raise MoveFailed(f"for {limit:g} s {why}", hint="try again when that has passed")
                 await reach(Fault.BETWEEN_FREEZES)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -137,3 +138,17 @@ def test_a_sigtimedwait_that_expires_in_the_pause_returns_no_signal(lab: LabUnde
             s.move(to)
         lab.signal("n1", s.pid, signal.SIGRTMIN + 1)
         assert s.ask("thread.join(), got") == (None, [35])
+
+
+def test_nor_does_a_long_one(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as s:
+        s.do("signal.pthread_sigmask(signal.SIG_BLOCK, [34]); got = []")
+        s.do("(thread := threading.Thread(target=lambda: got.append(signal.sigtimedwait([34], 3)))).start()")
+        with ThreadPoolExecutor() as pool:
+            faults.set("n1", "before_commit", "hang")
+            moved = pool.submit(s.move, "n2")
+            faults.wait("n1", "before_commit")
+            time.sleep(3)
+            faults.clear("n1", "before_commit")
+            moved.result()
+        assert s.ask("thread.join(), got") == (None, [None])

@@ -7,12 +7,12 @@ import signal
 import struct
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from mig.criu import images
+from mig.deputy.restart_syscalls import NR_CLOCK_NANOSLEEP, NR_NANOSLEEP, NR_POLL, Call
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from tests.support.kernel.criu_guest import Guest, Start, guests
@@ -25,17 +25,11 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield begin
 
 
-@dataclass(frozen=True)
-class Call:
-    tid: int
-    nr: int
-
-
 def interrupted(g: Guest) -> Call:
     """The call in which the frozen guest stands."""
     found = procfs.syscall(g.pid, g.pid)
     assert found is not None
-    return Call(g.pid, found.nr)
+    return Call(g.pid, g.pid, found.nr, found.args)
 
 
 def in_call(g: Guest, *numbers: int) -> bool:
@@ -50,7 +44,7 @@ def outcome(g: Guest) -> tuple[int, int, float]:
     return int(ret), int(err), float(seconds)
 
 
-SLEEPS = (images.NR_NANOSLEEP, images.NR_CLOCK_NANOSLEEP)
+SLEEPS = (NR_NANOSLEEP, NR_CLOCK_NANOSLEEP)
 
 
 def restored_in_its_sleep(g: Guest) -> None:
@@ -77,13 +71,13 @@ def test_it_sleeps_for_what_remained(start: Start) -> None:
     until(lambda: in_call(g, *SLEEPS), "the sleep")
     call = procfs.syscall(g.pid, g.pid)
     assert call is not None
-    seconds, nanoseconds = struct.unpack("qq", libc.process_vm_readv(g.pid, call.args[0 if call.nr == images.NR_NANOSLEEP else 2], 16))
+    seconds, nanoseconds = struct.unpack("qq", libc.process_vm_readv(g.pid, call.args[0 if call.nr == NR_NANOSLEEP else 2], 16))
     assert 0 < seconds + nanoseconds / 1e9 <= 999.8
 
 
 def test_an_interrupted_poll_goes_on(start: Start) -> None:
     g = start("poll")
-    until(lambda: in_call(g, images.NR_POLL), "poll")
+    until(lambda: in_call(g, NR_POLL), "poll")
     g.group.freeze()
     call = interrupted(g)
     g.dump()
@@ -98,7 +92,7 @@ def test_an_interrupted_poll_goes_on(start: Start) -> None:
 def test_without_mending_the_call_fails(start: Start) -> None:
     """Why mend_interrupted exists: should this fail one day, CRIU has learnt it."""
     g = start("poll")
-    until(lambda: in_call(g, images.NR_POLL), "poll")
+    until(lambda: in_call(g, NR_POLL), "poll")
     g.dump()
     g.end()
     g.restore()
@@ -110,7 +104,7 @@ def test_a_thread_in_another_call_is_left_alone(start: Start) -> None:
     g.dump()
     core = g.images / f"core-{g.pid}.img"
     before = core.read_bytes()
-    assert images.restart_interrupted(g.images, [Call(g.pid, 0), Call(999999, images.NR_POLL)]) == []
+    assert images.restart_interrupted(g.images, [Call(g.pid, g.pid, 0, ()), Call(999999, 999999, NR_POLL, ())]) == []
     assert core.read_bytes() == before
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
 
 from mig import losses
-from mig.deputy import restart_syscalls
-from mig.deputy.restart_syscalls import ERESTARTNOHAND, Call
+from mig.deputy import restart_syscalls, short_writes
+from mig.deputy.restart_syscalls import Call
 from mig.kernel import procfs
 from mig.kernel.ptrace import U64, stopped
 from tests.support.kernel.deputy_lab import NANOSLEEP, SLEEP, THREADS, Start, Target, built, criu_dump, slept, start
@@ -137,8 +139,21 @@ def test_which_registers_change() -> None:
     eintr = -4 & U64
     sleep, no_rem = Call(1, 1, 35, (10, 20, 0, 0, 0, 0)), Call(1, 1, 35, (10, 0, 0, 0, 0, 0))
     clock, poll = Call(1, 1, 230, (1, 0, 10, 20, 0, 0)), Call(1, 1, 7, (1, 2, 3, 0, 0, 0))
-    assert restart_syscalls.again(sleep, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 35, "di": 20}
-    assert restart_syscalls.again(no_rem, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 35}
-    assert restart_syscalls.again(clock, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 230, "dx": 20}
-    assert restart_syscalls.again(poll, eintr) == {"ax": ERESTARTNOHAND, "orig_ax": 7}
-    assert restart_syscalls.again(poll, 0) is None
+    assert sleep.again(eintr) == {"di": 20}
+    assert no_rem.again(eintr) == {}
+    assert clock.again(eintr) == {"dx": 20}
+    assert poll.again(eintr) == {}
+    assert poll.again(0) is None
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["awaited freeze", "freeze at a lease's end"])
+def test_a_sigtimedwait_that_expires_in_a_freeze_returns_no_signal(start: Start, waits: bool) -> None:
+    async def pause() -> None:
+        await short_writes.freeze(t.group) if waits else t.group.freeze()
+        time.sleep(1.1)
+        t.group.thaw() if waits else short_writes.thaw(t.group)
+
+    t = start("import signal; print('up', flush=True); print(signal.sigtimedwait([34], 1.1), flush=True)")
+    until(lambda: (c := procfs.syscall(t.pid, t.pid)) is not None and c.nr == restart_syscalls.NR_SIGTIMEDWAIT, "in the call")
+    asyncio.run(pause())
+    assert t.line() == "None"
