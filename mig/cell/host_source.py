@@ -411,7 +411,7 @@ class HostSource(SourceBase):
     async def _dump(self) -> None:
         if self.keeper.mode == "remote":  # first: CRIU asks home where an unlinked file has holes
             await asyncio.to_thread(write_back, list(self.targets))
-        with self.keeper.criu_crash.risked():
+        with self.keeper.criu_crash.risked(), self.keeper.tracers.dumping():
             await self.dump(self.facts.pid, self.prepared.cell.freezer)
         if self.keeper.positions is not None and self.facts.shared_files:
             await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets, as_owner.of(self.facts))

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import errno
+import fcntl
 import os
+import termios
 from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import NamedTuple
@@ -16,7 +19,7 @@ from mig.kernel.tracepoints import close_later
 FAN_Q_OVERFLOW = 0x4000
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
 _FAN_MARK_ADD, _FAN_MARK_FLUSH, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x80, 0x08000000, 0x40000000
-_FAN_ACCESS = 0x1
+_FAN_ACCESS, _FAN_MARK_MOUNT = 0x1, 0x10
 _AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
 _INFO = Struct("=BBH8xI")  # info_type, pad, len, fsid, handle_bytes; then handle_type and the handle
@@ -89,23 +92,57 @@ class ChangeWatcher:
         os.close(self._fd)
 
 
-class ListingDetector:
-    """Detects that a process reads the entries of ``directory``. The constructor needs root, and raises ``OSError``."""
+class Access(NamedTuple):
+    """An open of a file or a listing of a directory."""
+
+    pid: int
+    """0 if ``error`` is set."""
+    path: str
+    """The canonical path in the opener's mount namespace; empty for a listing, or if ``error`` is set."""
+    error: int = 0
+    """Why the kernel could not open the file again to report it, or ``ENOBUFS`` if events have been lost."""
+
+
+class AccessRecorder:
+    """Records the listings of ``directory``, also on a file system without handles. Needs root; raises ``OSError``."""
 
     def __init__(self, directory: str) -> None:
-        if (fd := int(_libc.fanotify_init(_FAN_CLOEXEC, os.O_RDONLY))) < 0:
+        if (fd := int(_libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))) < 0:
             oserror("fanotify_init")
-        self._fds = [fd]
-        if _libc.fanotify_mark(fd, _FAN_MARK_ADD, _FAN_ACCESS | _FAN_ONDIR, _AT_FDCWD, os.fsencode(directory)) < 0:
+        self._fds, self._directory = [fd], directory
+        try:
+            self._mark(_FAN_MARK_ADD, _FAN_ACCESS | _FAN_ONDIR)
+        except OSError:
             self.close()
-            oserror("fanotify_mark", directory)
+            raise
 
-    def read(self) -> bool:
-        """Return whether that has happened; False after :meth:`close`."""
-        return bool(readable(*self._fds, seconds=0))
+    def record_opens(self, on: bool) -> None:
+        """Start or stop recording the opens of all files on the directory's mount. The kernel merges equal ones that are queued."""
+        self._mark(_FAN_MARK_MOUNT | (_FAN_MARK_ADD if on else _FAN_MARK_FLUSH), IN_OPEN)
+
+    def _mark(self, flags: int, mask: int) -> None:
+        if _libc.fanotify_mark(self._fds[0], flags, mask, _AT_FDCWD, os.fsencode(self._directory)) < 0:
+            oserror("fanotify_mark", self._directory)
+
+    def take(self) -> list[Access]:
+        """Return the events that are queued now; none after :meth:`close`."""
+        size = int.from_bytes(fcntl.ioctl(self._fds[0], termios.FIONREAD, bytes(4)), "little") if self._fds else 0
+        return [self._read() for _ in range(size // _EVENT.size)]
+
+    def _read(self) -> Access:
+        try:
+            *_, mask, fd, pid = _EVENT.unpack(os.read(self._fds[0], _EVENT.size))  # a longer read would hide an event's error
+        except OSError as e:
+            return Access(0, "", e.errno or errno.EIO)
+        if mask & FAN_Q_OVERFLOW:
+            return Access(0, "", errno.ENOBUFS)
+        try:
+            return Access(pid, os.readlink(f"/proc/self/fd/{fd}").removesuffix(" (deleted)") if mask & IN_OPEN else "")
+        finally:
+            os.close(fd)
 
     def close(self) -> None:
-        """Stop detecting. Idempotent."""
+        """Stop recording. Idempotent."""
         fds, self._fds = self._fds, []
         close_later(fds)
 

@@ -15,6 +15,45 @@ def test_a_look_at_the_mount_table_is_reported(lab: Any, script: str, warnings: 
     assert said.stderr.count("has read the mount table on n2") == warnings, said
 
 
+UNMAPPED = """
+import ctypes, mmap, os, sys, time
+os.write(fd := os.memfd_create("path"), sys.argv[1].encode())
+assert ctypes.CDLL(None).open((ctypes.c_char * 1).from_buffer(mmap.mmap(fd, 0)), 0) >= 0
+time.sleep(float(sys.argv[2]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("path", "seconds", "warning"),
+    [
+        ("/proc/locks", 0, "has listed the file locks"), ("/proc/net/tcp", 0, "has listed the file locks or sockets"),
+        ("/proc/net/arp", 0, "interfaces or routes"), ("/etc/mtab", 0, "has read the mount table"),
+        ("/proc/self/mountinfo", 2, "has read the mount table"), ("/proc/self/maps", 0, ""),
+    ],
+)  # fmt: skip
+def test_a_table_whose_path_is_on_an_unmapped_page_is_reported(lab: Any, path: str, seconds: int, warning: str) -> None:
+    said = lab.run("n1", ["mosrun", "-N", "n2", "/usr/bin/python3", "-Sc", UNMAPPED, path, str(seconds)], 1000, check=True)
+    assert warning in said.stderr and said.stderr.count(" on n2") == bool(warning), said
+
+
+@pytest.mark.parametrize(("path", "warning"), [("net/tcp", "locks or sockets on n2"), ("./mounts", "has read the mount table on n2")])
+def test_so_is_one_with_a_relative_path(lab: Any, path: str, warning: str) -> None:
+    code = f"import os; os.open('{path}', 0, dir_fd=os.open('/proc/self', 0))"
+    assert warning in lab.run("n1", ["mosrun", "-N", "n2", "/usr/bin/python3", "-Sc", code], 1000, check=True).stderr
+
+
+@pytest.mark.parametrize(("then", "warnings"), [("true", 0), ("df /tmp", 1)])
+def test_a_checkpoint_neither_counts_as_a_read_nor_hides_one(lab: Any, then: str, warnings: int) -> None:
+    script = f"""
+        cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT
+        mosrun -N n2 sh -c 'touch ready; until [ -e saved ]; do :; done; exec {then}' &
+        until [ -e ready ]; do sleep 0.05; done
+        migrate --checkpoint $!; touch saved; wait $!
+    """
+    said = lab.run("n1", ["bash", "-ec", script], 1000, check=True)
+    assert said.stderr.count("has read the mount table on n2") == warnings, said
+
+
 MPI = """
 import ctypes, os, time
 mpi = ctypes.CDLL("libmpi.so.40", os.RTLD_GLOBAL)

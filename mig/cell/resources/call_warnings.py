@@ -16,7 +16,7 @@ from mig.cell.namespaces.processes import FOSTER
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
 from mig.cell.resources.mount_table import MountTableReads
-from mig.kernel.fanotify import ListingDetector
+from mig.cell.resources.proc_opens import ProcOpens, Search
 from mig.kernel.tracepoints import Counter, cpu_count, online_cpus
 from mig.messages.migration import HomesNetwork
 from mig.pids.proc_filter import foreign_path
@@ -122,7 +122,7 @@ class _Lookups:
             self._counters.pop().close()
 
 
-_Detector = Counter | ListingDetector | MountTableReads | _Lookups
+_Detector = Counter | Search | MountTableReads | _Lookups
 
 
 class CallWarnings:
@@ -131,6 +131,7 @@ class CallWarnings:
     def __init__(self, node: str) -> None:
         self._node = node
         self._detectors: list[tuple[_Detector, str]] = []
+        self._proc = ProcOpens(self.note_failure)
         self._failure: OSError | None = None
         self._has_reported_failure = False
         self._traced_cpus: set[int] | None = online_cpus()  # None: another one has been reported
@@ -146,7 +147,11 @@ class CallWarnings:
             self._add(partial(_Lookups, cgroup, own, self.note_failure, has_entered=is_in_proc, thread=thread), warning)
         else:
             self._add(partial(Counter, "syscalls/sys_enter_exit_group", 'error_code == 1 && comm == "ps"', cgroup=str(cgroup)), warning)
-        self._add(partial(ListingDetector, proc), warning)
+        self._add(partial(self._proc.start, proc), warning)
+
+    def watch_proc_opens(self, on: bool) -> None:
+        """Start or stop detecting the opens in the cell's /proc that no tracepoint sees. CRIU's would count as the guest's."""
+        self._proc.record_opens(on)
 
     def add_own(self, pids: Iterable[PidRange]) -> None:
         """Take these PIDs for the guest's own from now on."""
@@ -180,12 +185,14 @@ class CallWarnings:
 
     def watch_tables(self, cgroup: Path, *, sockets: bool) -> None:
         """Detect reads of the kernel's list of file locks, and with ``sockets`` of those of sockets. Most need Linux 5.17."""
-        paths = " || ".join(f'filename.ustring ~ "{glob}"' for glob in ["/proc/locks", *_SOCKET_TABLES * sockets])
+        tables = ["/proc/locks", *_SOCKET_TABLES * sockets]
+        paths = " || ".join(f'filename.ustring ~ "{glob}"' for glob in tables)
         conditions = dict.fromkeys(_OPENS, f'filename.ustring ~ "/proc*" && ({paths})') | ({"socket": _SOCK_DIAG} if sockets else {})
         what = "file locks or sockets" if sockets else "file locks"
         warning = f"it has listed the {what} on {self._node}, where it does not see those of other programs; {_UNMOVED}"
         for call, condition in conditions.items():
             self._add(partial(Counter, f"syscalls/sys_enter_{call}", condition, cgroup=str(cgroup)), warning)
+        self._add(partial(self._proc.search, tables), warning)
 
     def watch_signals(self, cgroup: Path, spec: CellSpec, relatives: Iterable[int]) -> None:
         """Detect signals to the guest's parent, session leader and process group, unless they are its own or a part's ``relatives``.
@@ -221,7 +228,7 @@ class CallWarnings:
     def watch_mounts(self, cgroup: Path) -> None:
         """Detect reads of the mount table."""
         what = f"it has read the mount table on {self._node}, which does not list home's file systems"
-        self._add(partial(MountTableReads, cgroup), f"{what}; if it needs their mount points, types or devices, {_AT_HOME}")
+        self._add(partial(MountTableReads, cgroup, self._proc), f"{what}; if it needs their mount points, types or devices, {_AT_HOME}")
 
     async def note_arrived(self, pids: list[int]) -> None:
         """Note the processes that have been restored in this cell."""
@@ -243,9 +250,10 @@ class CallWarnings:
             options = (f"(level == {level:d} && optname == {name})" for level, names in _INTERFACE_OPTIONS.items() for name in names)
             conditions["setsockopt"] = " || ".join(options)
         what = f"it has listed or selected network interfaces or routes on {self._node}, where they are not all as at home"
+        warning = f"{what}; if it depends on them, {_AT_HOME}"
         for call, condition in conditions.items():
-            counter = partial(Counter, f"syscalls/sys_enter_{call}", f"({condition}) && {NOT_CRIU}", cgroup=str(cgroup))
-            self._add(counter, f"{what}; if it depends on them, {_AT_HOME}")
+            self._add(partial(Counter, f"syscalls/sys_enter_{call}", f"({condition}) && {NOT_CRIU}", cgroup=str(cgroup)), warning)
+        self._add(partial(self._proc.search, ["/proc*/net/arp", *["/proc*/net/route"] * (not is_complete)]), warning)
 
     def _add(self, make: Callable[[], _Detector], warning: str) -> None:
         try:
@@ -259,6 +267,7 @@ class CallWarnings:
 
     def take(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
+        self._proc.update()
         due = list(dict.fromkeys(warning for detector, warning in self._detectors if detector.read()))
         for detector, warning in self._detectors:
             if warning in due:
@@ -275,3 +284,4 @@ class CallWarnings:
         """Stop detecting. Idempotent."""
         while self._detectors:
             self._detectors.pop()[0].close()
+        self._proc.close()

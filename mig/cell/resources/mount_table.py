@@ -5,20 +5,26 @@ them from a program that wants home's mounts. Open MPI makes those long before, 
 
 libffi reads it at its first callback, as in any Python program that gives one to ctypes. Just before, it probes one mount point of
 SELinux, whereas libselinux probes two in every ls(1).
+
+fanotify also reports the opens that a tracepoint misses (:mod:`mig.cell.resources.proc_opens`), but not their flags, and no PID once the
+reader has exited. So they are found by their number: fanotify has reported more opens than the tracepoint has counted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import os
 from collections.abc import Iterable
 from pathlib import Path
 
 from mig.cell.resources.local_calls import NOT_CRIU
+from mig.cell.resources.proc_opens import ProcOpens
 from mig.kernel import procfs
-from mig.kernel.tracepoints import Recorder, Sample, now_ns
+from mig.kernel.fanotify import Access
+from mig.kernel.tracepoints import Counter, Recorder, Sample, now_ns
 
 _OPENAT = "syscalls/sys_enter_openat"
 _STATFS = "syscalls/sys_enter_statfs"
@@ -31,7 +37,12 @@ def _any_of(field: str, *globs: str) -> str:
 
 
 _path = functools.partial(_any_of, "filename.ustring")
-_RUNTIME = f"({_path('/proc/*')} && {_path('*/cgroup', '*/cgroups', '*/cpuset')}) || {_path('*/openmpi-mca-params.conf')}"
+_CGROUP_FILES = ("/cgroup", "/cgroups", "/cpuset")
+_TABLES = ("/mounts", "/mountinfo")
+_GONE = (errno.EINVAL, errno.ENOENT)
+"""The errors of an open of an exited process's table, and also of its ``mountstats`` and ID maps."""
+_ALL_OPENS = f"({_path('/proc/*')} && {_path('*/mounts', '*/mountinfo', '*/mountstats', '*id_map')}) || {_path('/etc/mtab')}"
+_RUNTIME = f"({_path('/proc/*')} && {_path(*('*' + name for name in _CGROUP_FILES))}) || {_path('*/openmpi-mca-params.conf')}"
 _SELINUX = f"{_any_of('pathname.ustring', '/selinux', '/sys/fs/selinux')} || !{_any_of('pathname.ustring', '*')}"
 """Up to Linux 6.18 a filter cannot read a string whose page is not mapped yet, as in libselinux's first probe. Such a call counts too."""
 
@@ -57,11 +68,13 @@ def _uses_open_mpi(pid: int) -> bool:
 class MountTableReads:
     """The detector for the guest in ``cgroup``. The constructor raises like a :class:`Recorder`."""
 
-    def __init__(self, cgroup: Path) -> None:
+    def __init__(self, cgroup: Path, proc: ProcOpens) -> None:
         self._readers: dict[int, int] = {}  # the time of its first read by PID
         self._runtimes: set[int] = set()
         self._probing: set[int] = set()  # processes with an odd number of probes, whose next read is libffi's
+        self._explained = 0  # the reported opens that the tracepoint has counted too
         with contextlib.ExitStack() as recorders:
+            self._opens = recorders.enter_context(contextlib.closing(Counter(_OPENAT, _ALL_OPENS, cgroup=str(cgroup))))
             self._reads, self._runtime_opens, self._probes = (
                 recorders.enter_context(contextlib.closing(Recorder(event, condition, fields, cgroup=str(cgroup), pages=pages)))
                 for event, condition, fields, pages in (
@@ -70,6 +83,8 @@ class MountTableReads:
                     (_STATFS, _SELINUX, [], 16),
                 )
             )
+            self._search = proc.search(["*" + name for name in (*_TABLES, *_CGROUP_FILES)], errors=_GONE)
+            recorders.callback(self._search.close)
             self._recorders = recorders.pop_all()
 
     async def add_arrived(self, pids: Iterable[int]) -> None:
@@ -82,12 +97,24 @@ class MountTableReads:
         reads, is_overrun = self._take_reads()
         for sample in reads:
             self._readers.setdefault(sample.pid, sample.time_ns)
+        uncounted = self._uncounted(accesses := self._search.take())
+        for pid in filter(None, uncounted):
+            self._readers.setdefault(pid, now_ns())
         due = {pid for pid, at in self._readers.items() if now_ns() - at > _GRACE_NS or procfs.has_exited(pid)}
         self._runtimes.update(sample.pid for sample in self._runtime_opens.take()[0])
+        self._runtimes.update(access.pid for access in accesses if access.path.endswith(_CGROUP_FILES))
+        is_reader_gone = 0 in uncounted and not any(map(procfs.has_exited, self._runtimes))
         self._readers = {pid: at for pid, at in self._readers.items() if pid not in self._runtimes}
         self._runtimes -= exited
         self._probing -= exited
-        return is_overrun or not due.isdisjoint(self._readers)
+        return is_overrun or is_reader_gone or not due.isdisjoint(self._readers)
+
+    def _uncounted(self, accesses: list[Access]) -> list[int]:
+        """Return the PIDs that have opened a table, 0 for one that has exited, unless the tracepoint has counted all these opens."""
+        pids = [access.pid for access in accesses if access.path.endswith(_TABLES) or access.error in _GONE]
+        reported = self._explained + len(pids)
+        self._explained = min(reported, self._opens.read()) if pids else reported
+        return pids if reported > self._explained else []
 
     def _take_reads(self) -> tuple[list[Sample], bool]:
         """Return the new reads that are not libffi's, and whether others may have been lost."""

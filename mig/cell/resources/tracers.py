@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 
 from mig.cell.children.parent_death import DeathSignals
@@ -100,8 +101,18 @@ class Tracers:
         """Start those that need the guest's processes, while these are still frozen."""
         if self._watch_processes is not None:
             self._watch_processes(thread=guest.pid)
+        self._calls.watch_proc_opens(True)
         self.parent_exit.prepare(guest, request)
         self.cpu_clocks.timed.watch(guest.cell.restored)
+
+    @contextlib.contextmanager
+    def dumping(self) -> Iterator[None]:
+        """Ignore the opens in the cell's /proc while CRIU dumps."""
+        self._calls.watch_proc_opens(False)
+        try:
+            yield
+        finally:
+            self._calls.watch_proc_opens(True)
 
     async def on_resumed(self, guest: Guest) -> None:
         """Examine the processes of a guest that has run before, without prolonging its pause."""

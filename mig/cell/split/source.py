@@ -176,7 +176,7 @@ class SplitSource(HostSource):
         await asyncio.to_thread(write_back, list(self.targets))
         self.started = self.prepared.withdraw_start_times(procfs.targets(self.guest.pids()))
         try:
-            with self.keeper.criu_crash.risked():
+            with self.keeper.criu_crash.risked(), self.keeper.tracers.dumping():
                 await self.dump(self.facts.pid, f"{self.prepared.cell.freezer}/{_GROUP}")
         finally:
             self.prepared.restore_start_times(self.started)

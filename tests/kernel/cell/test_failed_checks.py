@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import fcntl
 import os
 import resource
@@ -17,9 +18,10 @@ from typing import Any
 from mig.cell.children.probes import PidProbes
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.local_calls import record_seeks
+from mig.cell.resources.proc_opens import ProcOpens
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
-from mig.kernel import hierarchies
+from mig.kernel import hierarchies, libc
 from mig.messages.children import Probed
 from mig.messages.home import Answer, Offer
 from mig.pids.ranges import PidRange, singles
@@ -108,3 +110,18 @@ def test_probes_for_own_pids_are_filtered_also_after_a_change_of_ranges(tmp_path
     finally:
         group.rmdir()
     assert told == [Probed(pids=[first + 1, first + 250])]
+
+
+def test_more_opens_in_proc_than_the_kernel_queues(tmp_path: Path) -> None:
+    failures = []
+    libc.mount("tmpfs", tmp_path, "tmpfs")
+    try:
+        with contextlib.closing(ProcOpens(failures.append)) as opens:
+            opens.start(str(tmp_path))
+            opens.record_opens(True)
+            for n in range(int(Path("/proc/sys/fs/fanotify/max_queued_events").read_text()) + 1):
+                os.close(os.open(tmp_path / str(n), os.O_CREAT))
+            opens.update()
+    finally:
+        libc.umount2(tmp_path, libc.MNT_DETACH)
+    assert [e.errno for e in failures] == [errno.ENOBUFS]

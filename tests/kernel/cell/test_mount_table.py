@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from mig.cell.resources.mount_table import MountTableReads
+from mig.cell.resources.proc_opens import ProcOpens
 from tests.support.traced_cgroup import group
 from tests.support.waiting import until
 
@@ -24,14 +25,18 @@ READERS = [
 OTHERS = ["ls -l /etc/mtab", "find /etc/apt", "tar c -C /etc apt", "git --version", "python3 -Sc ''", RUNTIME, f"python3 -Sc '{CALLBACK}'"]
 
 
+def detector(group: Path) -> MountTableReads:
+    return MountTableReads(group, ProcOpens(print))
+
+
 def command(group: Path, script: str) -> list[str]:
     return ["sh", "-ec", f"echo $$ > {group}/cgroup.procs; {script}"]
 
 
 def test_only_programs_that_look_for_mounts_are_detected(group: Path) -> None:
-    with contextlib.closing(MountTableReads(group)):  # keeps the tracepoint registered, which is faster
+    with contextlib.closing(detector(group)):  # keeps the tracepoint registered, which is faster
         for script in [*READERS, *OTHERS]:
-            with contextlib.closing(MountTableReads(group)) as reads:
+            with contextlib.closing(detector(group)) as reads:
                 subprocess.run(command(group, script), stdout=subprocess.DEVNULL, check=True)
                 assert reads.read() == (script in READERS), script
 
@@ -51,19 +56,19 @@ def probe(path):
     os.write(fd := os.memfd_create('path'), path)
     c.statfs((ctypes.c_char * 1).from_buffer(mmap.mmap(fd, 0)), ctypes.create_string_buffer(256))
 {calls}"""
-    with contextlib.closing(MountTableReads(group)) as reads:
+    with contextlib.closing(detector(group)) as reads:
         subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
         assert reads.read() == is_detected
 
 
 def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
     script = ": < /proc/mounts; read line"
-    with contextlib.closing(MountTableReads(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
+    with contextlib.closing(detector(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
         until(reads.read, what="its read is detected")
 
 
 def test_setmntent_is_detected_unless_libselinux_opens_the_table_alike(group: Path) -> None:
     code = "import ctypes; c = ctypes.CDLL(None); c.prctl(15, b'a.out'); c.setmntent(b'/proc/mounts', b'r')"
-    with contextlib.closing(MountTableReads(group)) as reads:
+    with contextlib.closing(detector(group)) as reads:
         subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
         assert reads.read() == ("selinuxfs" not in Path("/proc/filesystems").read_text())
