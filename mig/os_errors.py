@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+from collections.abc import Iterator
 
 from mig.errors import MigError
 
@@ -32,6 +34,16 @@ def shortage(e: BaseException | None) -> OSError | None:
             return OSError(errno.EAGAIN, str(e))
         e = e.__cause__
     return None
+
+
+@contextlib.contextmanager
+def suppress_unless_shortage() -> Iterator[None]:
+    """Suppress an ``OSError`` such as that of a missing file. A shortage tells nothing about the file, so it is raised."""
+    try:
+        yield
+    except OSError as e:
+        if shortage(e):
+            raise
 
 
 def failure(what: str, e: BaseException, left: str = "") -> MigError:

@@ -16,6 +16,7 @@ from mig.guard import replicate, state
 from mig.guard.files import results
 from mig.guard.files.store import Replica
 from mig.messages.guard import Output, Ready
+from mig.os_errors import suppress_unless_shortage
 
 
 def give(conn: socket.socket, job: str) -> None:
@@ -42,14 +43,11 @@ def give_checkpoint(conn: socket.socket, job: str) -> None:
 
 def _output(path: str, uid: int) -> int:
     """Open the output file at ``path``; -1 unless it is a non-empty regular file of the user ``uid``."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
-    except OSError:
-        return -1
-    st = os.fstat(fd)
-    if stat.S_ISREG(st.st_mode) and st.st_uid == uid and st.st_size:
-        return fd
-    os.close(fd)
+    with suppress_unless_shortage():
+        st = os.fstat(fd := os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
+        if stat.S_ISREG(st.st_mode) and st.st_uid == uid and st.st_size:
+            return fd
+        os.close(fd)
     return -1
 
 

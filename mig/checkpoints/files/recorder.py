@@ -26,7 +26,7 @@ from mig.homefs.undo.rollback.rights import User, acting_as, located, permitted,
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import handles, openers
 from mig.messages.file_server import TrackFiles
-from mig.os_errors import shortage
+from mig.os_errors import suppress_unless_shortage
 
 BUDGET = 256 << 20
 """Maximum bytes copied per checkpoint, once for files in /tmp and once for open files elsewhere.  The smallest are copied first."""
@@ -168,21 +168,18 @@ class Recorder:
     def _directory_offsets(self, copies: Copies) -> Iterator[Entry]:
         """Yield an entry for each directory that the guest has open."""
         for d in [d for mount in self._server.mounts() for d in list(mount.operations.handles.directories.values())]:
-            try:
+            with suppress_unless_shortage():  # closed or removed just now
                 path, named = self._tracker.path(d.fd)
                 names = d.names or dir_offsets.read(d.fd, 0, self._user)
                 if named and names and ((st := os.stat(d.fd)).st_dev, st.st_ino) == d.key:
                     yield dir_offsets.record(path or b"/", names, copies)
-            except OSError as e:  # closed or removed just now
-                if shortage(e):
-                    raise
 
     def _held(self) -> dict[bytes, tuple[Entry, int]]:
         """Return the regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""
         out: dict[bytes, tuple[Entry, int]] = {}
         found = []
         for nodes, f in [(m.nodes, f) for m in self._server.mounts() for f in list(m.operations.handles.files.values()) if not f.generated]:
-            with contextlib.suppress(OSError):  # closed just now
+            with suppress_unless_shortage():  # closed just now
                 path, named = self._tracker.path(f.fd)
                 if ((now := Entry.settled(path, f.fd)).dev, now.ino) == f.key and stat.S_ISREG(now.mode):
                     found.append((named, path, now, f))
@@ -258,18 +255,14 @@ class Recorder:
         """Open the file of ``e`` as the job's user.  Yields -1 if it is gone or not readable."""
         with contextlib.ExitStack() as stack:
             fd = -1
-            try:
-                with acting_as(self._user):
-                    if held is None:
-                        found = stack.enter_context(located(e.path))
-                    else:
-                        stack.callback(os.close, found := os.open(f"/proc/self/fd/{held}", os.O_PATH))
-                    if (os.stat(found).st_dev, os.stat(found).st_ino) == (e.dev, e.ino):
-                        with permitted((found, os.R_OK)):
-                            stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-            except OSError as error:
-                if shortage(error):
-                    raise
+            with suppress_unless_shortage(), acting_as(self._user):
+                if held is None:
+                    found = stack.enter_context(located(e.path))
+                else:
+                    stack.callback(os.close, found := os.open(f"/proc/self/fd/{held}", os.O_PATH))
+                if (os.stat(found).st_dev, os.stat(found).st_ino) == (e.dev, e.ino):
+                    with permitted((found, os.R_OK)):
+                        stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
             yield fd
 
     def _read(self, e: Entry, held: int | None, copies: Copies | None) -> None:

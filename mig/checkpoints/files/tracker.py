@@ -22,6 +22,7 @@ from mig.homefs.operations import Deferred, Operations, Request
 from mig.homefs.undo.rollback.rights import User, reading
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
+from mig.os_errors import suppress_unless_shortage
 
 _SYSTEM = re.compile(
     rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/etc/alternatives/"
@@ -195,12 +196,12 @@ class Tracker:
         if not (m := _BYTECODE.fullmatch(path)):
             self._log_read(path, f.fd)
             return
-        try:
+        source = None
+        with suppress_unless_shortage():  # it has none that the guest could read
             source = open(self.root + (path := m[1] + m[2] + b".py"), "rb", opener=_plainly)  # noqa: SIM115
-        except OSError:
-            return  # it has none that the guest could read
-        with source:
-            self._log_read(path, source.fileno())
+        if source is not None:
+            with source:
+                self._log_read(path, source.fileno())
 
     def _log_read(self, path: bytes, fd: int) -> None:
         st = os.fstat(fd)

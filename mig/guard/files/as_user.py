@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -12,6 +13,7 @@ from mig.checkpoints.home_files import user_of
 from mig.guard.files.table import Key
 from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import syscalls
+from mig.os_errors import suppress_unless_shortage
 
 T = TypeVar("T")
 
@@ -28,15 +30,8 @@ def readable(kept: str, files: Iterable[tuple[Key, bytes]]) -> set[Key]:
 
 
 def _is_readable(key: Key, path: bytes) -> bool:
-    try:
-        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    except OSError:
-        return False
-    try:
+    with suppress_unless_shortage(), contextlib.ExitStack() as held:
+        held.callback(os.close, fd := os.open(path, os.O_PATH | os.O_CLOEXEC))
         syscalls.access(f"/proc/self/fd/{fd}", os.R_OK)
-        st = os.stat(fd)
-    except OSError:
-        return False
-    finally:
-        os.close(fd)
-    return (st.st_dev, st.st_ino) == key  # the user may have put another file in its place
+        return ((st := os.stat(fd)).st_dev, st.st_ino) == key  # the user may have put another file in its place
+    return False

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from mig.guard.files.table import Key
 from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
 from mig.kernel import mount_api, openers, syscalls
-from mig.os_errors import shortage
+from mig.os_errors import shortage, suppress_unless_shortage
 
 PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")
 """Suffixes of modules and libraries.  A program that has loaded one is likely to load more from the same directory or below."""
@@ -214,14 +214,11 @@ def _closed(path: bytes, key: Key) -> Fact:
 
 
 def _xattrs(path: bytes) -> dict[bytes, bytes]:
-    try:
-        names = os.listxattr(path, follow_symlinks=False)
-    except OSError:
-        return {}  # it has gone, or there are none here
     out = {}
-    for name in names:
-        with contextlib.suppress(OSError):
-            out[os.fsencode(name)] = os.getxattr(path, name, follow_symlinks=False)
+    with suppress_unless_shortage():  # it has gone, or there are none here
+        for name in os.listxattr(path, follow_symlinks=False):
+            with suppress_unless_shortage():
+                out[os.fsencode(name)] = os.getxattr(path, name, follow_symlinks=False)
     return out
 
 

@@ -15,7 +15,7 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback import rights
 from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
-from mig.os_errors import shortage
+from mig.os_errors import shortage, suppress_unless_shortage
 
 _PUNCH = 0x3
 """The fallocate(2) mode FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE."""
@@ -132,7 +132,7 @@ def find_name(key: r.Key, likely: bytes, directory: bytes) -> bytes | None:
 
     def candidates() -> Iterator[bytes]:
         yield likely
-        with contextlib.suppress(OSError):  # it is gone too, or unreadable
+        with suppress_unless_shortage():  # it is gone too, or unreadable
             yield from (os.path.join(directory, name) for name in os.listdir(directory))
 
     for path in candidates():

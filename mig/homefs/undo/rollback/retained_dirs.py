@@ -22,6 +22,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights
 from mig.kernel import procfs, syscalls
 from mig.kernel.fullio import write_all
+from mig.os_errors import suppress_unless_shortage
 
 SLOWER, MARGIN_S = 4, 60.0
 """A retained directory stays hidden for ``SLOWER`` times the guest's lost run time, plus ``MARGIN_S`` seconds."""
@@ -57,7 +58,7 @@ def in_use(paths: Iterable[bytes]) -> set[bytes]:
     for pid in filter(str.isdigit, os.listdir("/proc") if wanted else ()):
         if int(pid) != os.getpid():
             tid = procfs.live_thread(int(pid))
-            with contextlib.suppress(OSError):  # it has ended
+            with suppress_unless_shortage():  # it has ended
                 for link in ("cwd", *(f"fd/{fd}" for fd in os.listdir(f"/proc/{tid}/fd"))):
                     with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                         path = os.fsencode(procfs.readlink(its := f"/proc/{tid}/{link}"))

@@ -413,7 +413,7 @@ class _Entry:
         """Open ``name`` in ``directory``, or return None.  ``held`` closes the descriptor."""
         try:
             fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-        except OSError:
+        except FileNotFoundError:  # after any other error the request might succeed without a record
             return None
         held.callback(os.close, fd)
         st = os.stat(fd)
@@ -449,7 +449,7 @@ def _exists(directory: int, name: bytes) -> bool:
 def _look(directory: int, name: bytes) -> os.stat_result | None:
     try:
         return os.stat(name, dir_fd=directory, follow_symlinks=False)
-    except OSError:
+    except FileNotFoundError:
         return None
 
 

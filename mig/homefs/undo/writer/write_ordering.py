@@ -7,13 +7,13 @@ disk before its record.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from pathlib import Path
 from struct import Struct
 
 from mig.homefs.undo import records as r
 from mig.kernel import openers, syscalls
+from mig.os_errors import suppress_unless_shortage
 
 MOST = 20_000
 """Maximum bytes of a record in the tail; for a longer one a sync is faster."""
@@ -93,7 +93,7 @@ def with_tail(directory: str) -> bytes:
     """Return the log in ``directory``, completed from its tail."""
     log, pieces = bytearray(Path(directory, "log").read_bytes()), dict[tuple[int, int], bytes]()
     for file in Path(directory).glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError):  # nothing was written there yet
+        with suppress_unless_shortage():  # nothing was written there yet
             piece = os.getxattr(file, _NAME)
             pieces[_AT.unpack_from(piece)] = piece[_AT.size :]
     begun = r.begun(log) or next((begun for begun, at in pieces if not at), 0)
