@@ -12,6 +12,7 @@ from mig.inspect.against.obstacle import Obstacle
 from mig.inspect.reasons import sentence
 from mig.inspect.snapshot import Member
 from mig.kernel import libc, procfs
+from mig.os_errors import suppress_unless_shortage
 
 _HDF5 = b"\x89HDF\r\n\x1a\n"
 _SUPERBLOCK_AT = (0, 512, 1024, 2048, 4096)
@@ -57,6 +58,6 @@ def _hdf5_files(pid: int, paths: dict[int, str]) -> Iterator[int]:
     written = [fd for fd in files if os.lstat(f"/proc/{pid}/fd/{fd}").st_mode & _READ_WRITE == _READ_WRITE]  # the link's mode tells
     if written and b"/libhdf5" in procfs.read(f"/proc/{pid}/maps"):
         for fd in written:
-            with contextlib.suppress(OSError), open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as f:  # closed, or not seekable
+            with suppress_unless_shortage(), open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as f:  # closed, or not seekable
                 if any(os.pread(f.fileno(), len(_HDF5), at) == _HDF5 for at in _SUPERBLOCK_AT):
                     yield fd

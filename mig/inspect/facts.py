@@ -5,7 +5,6 @@ This costs about a millisecond per process, plus one pass over all descriptors o
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import fcntl
 import os
@@ -24,6 +23,7 @@ from mig.inspect.reasons import cannot_move, sentences
 from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
 from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
 from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile, twin_key
+from mig.os_errors import suppress_unless_shortage
 from mig.sandbox.confinement import Arrived
 
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -229,13 +229,12 @@ def _holder_exited(scene: TreeSnapshot) -> bool:
 
 def _mounts(pid: int) -> tuple[frozenset[int] | None, tuple[str, ...]]:
     """Return the mount IDs in the namespace of ``pid`` (None if its root hides some), and the hugetlbfs mount points."""
-    try:
+    with suppress_unless_shortage():  # a zombie has no mounts; those of a hidden process are not ours to see
         whose = "self" if procfs.ns(pid, "mnt") == procfs.ns(os.getpid(), "mnt") else str(pid)
         known = mounts.parse_info(Path(f"/proc/{whose}/mountinfo").read_bytes())
         partial = whose != "self" and os.readlink(f"/proc/{pid}/root") != "/"
-    except OSError:
-        return None, ()  # a zombie has no mounts; those of a hidden process are not ours to see
-    return None if partial else frozenset(number for number, _ in known), tuple(m.where for _, m in known if m.kind == "hugetlbfs")
+        return None if partial else frozenset(number for number, _ in known), tuple(m.where for _, m in known if m.kind == "hugetlbfs")
+    return None, ()
 
 
 def _may_signal(sender: procfs.Status, pid: int) -> bool:
@@ -310,7 +309,7 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) ->
 
 def _capacity(pid: int, fd: int) -> int:
     """Return the size of the pipe behind a descriptor of ``pid``, or 0 if that was closed meanwhile or may not be duplicated."""
-    with contextlib.suppress(OSError):
+    with suppress_unless_shortage():
         copy = libc.pidfd_getfd(pid, fd)
         try:
             return fcntl.fcntl(copy, fcntl.F_GETPIPE_SZ)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from mig.kernel import libc, procfs
 from mig.kernel.process_scan import IdleCache, cpu_ns
+from mig.os_errors import suppress_unless_shortage
 from mig.process_names import NAMES, STANDBY
 
 _FILE_SERVER = NAMES["mig.agent.fileserver"]
@@ -102,7 +103,7 @@ def _reread(pid: int) -> Iterator[dict[int, str]]:
 
 def threads_with_own_table(pid: int) -> Iterator[int]:
     """Yield the threads of a process whose descriptors /proc/PID does not show, because they have unshared them."""
-    with contextlib.suppress(OSError):  # it has exited
+    with suppress_unless_shortage():  # it has exited
         first = procfs.live_thread(pid)
         for tid in procfs.threads(pid):
             with contextlib.suppress(ProcessLookupError):

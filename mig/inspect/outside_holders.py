@@ -16,6 +16,7 @@ from mig.inspect.process import mapped_file
 from mig.inspect.snapshot import FileKey, Holder, Mapping, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, process_scan, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
+from mig.os_errors import suppress_unless_shortage
 
 PAGERS = frozenset({"less", "more", "most", "pager"})
 _names = process_scan.IdleCache(procfs.comm)
@@ -186,7 +187,7 @@ class OutsideHolders:
     def _scan_maps(self) -> None:
         numbers = {b" %d " % ino for _, ino in self._memory | self._read_only}
         for pid in process_scan.pids(self._inside) if self._among is None else self._among:
-            try:
+            with suppress_unless_shortage():  # it ended, or is not ours to look at
                 with open(f"/proc/{(tid := procfs.live_thread(pid))}/maps", "rb") as f:
                     text = f.read()
                 present, shared = {int(number) for number in numbers if number in text}, set()
@@ -196,8 +197,6 @@ class OutsideHolders:
                         shared.add(file)
                 for file in shared:
                     self.mapped.setdefault(file, []).append(Holder(pid, procfs.comm(pid)))
-            except OSError:
-                continue  # it ended, or is not ours to look at
 
 
 def is_shared_memory(v: Mapping) -> bool:

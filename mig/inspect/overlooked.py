@@ -13,6 +13,7 @@ import stat
 from collections.abc import Collection, Mapping
 
 from mig.kernel import libc, procfs
+from mig.os_errors import suppress_unless_shortage
 
 _BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
 
@@ -36,7 +37,7 @@ def shared_files(targets: procfs.Targets, parent: int, outside: Mapping[str, lis
     names, found = {to for to in procfs.targets([parent]).get(parent, {}).values() if to.startswith("/")}, set()
     for pid, its in targets.items():
         for fd, to in ((fd, to) for fd, to in its.items() if to in names or to in outside):
-            with contextlib.suppress(OSError):
+            with suppress_unless_shortage():
                 if not stat.S_ISREG((st := os.stat(f"/proc/{pid}/fd/{fd}")).st_mode) or st.st_ino in known:
                     continue
                 is_shared = to in names or any(_is_same(pid, fd, *other) for other in outside[to] if other[0] not in targets)

@@ -18,6 +18,7 @@ from mig.inspect.snapshot import FileKey, Mapping, Member, OpenFile
 from mig.kernel import as_owner, libc, openers, procfs, uring
 from mig.kernel.tty_devices import device_of
 from mig.messages import semaphores
+from mig.os_errors import suppress_unless_shortage
 
 _FUSE = 0x65735546
 _AT_RANDOM = 25
@@ -229,11 +230,9 @@ def _role(pid: int, exe: str, comm: str) -> str:
 
 def _shares(pid: int, ppid: int, what: int) -> str:
     """Return a description of the parent if ``pid`` shares the kernel object ``what`` (KCMP_VM, KCMP_FS) with it, otherwise ""."""
-    try:
+    with suppress_unless_shortage():  # the parent is gone or not ours to look at
         if ppid and libc.kcmp(pid, ppid, what) == 0:
             return f"its parent, {procfs.comm(ppid)} ({ppid})"
-    except OSError:
-        pass  # the parent is gone or not ours to look at
     return ""
 
 

@@ -27,6 +27,7 @@ from mig.errors import CannotMove
 from mig.kernel import cgroup, libc, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
+from mig.os_errors import suppress_unless_shortage
 from mig.sandbox import confinement
 
 LANDLOCK, FILTER, PROFILE, WRITES, NO_NAMESPACES = 3, 4, 5, 6, 7
@@ -84,10 +85,9 @@ def is_enforced(label: str) -> bool:
 
 def security_label(pid: int) -> str:
     """Return the AppArmor or SELinux label of a process, or "" if there is none."""
-    try:
+    with suppress_unless_shortage():  # there is no such module
         return Path(f"/proc/{pid}/attr/current").read_text(errors="replace").strip("\0\n")
-    except OSError:
-        return ""  # there is no such module
+    return ""
 
 
 def _frozen(pid: int) -> bool:

@@ -17,6 +17,7 @@ from mig.inspect.snapshot import Member, OpenFile
 from mig.kernel import mount_api, procfs, syscalls
 from mig.kernel.tty_devices import DEV_PTMX
 from mig.model import Sandbox
+from mig.os_errors import suppress_unless_shortage
 from mig.records import record
 from mig.sandbox import confinement, mount_table, view
 from mig.sandbox.confinement import Confinement
@@ -167,7 +168,7 @@ def _is_placeholder(pid: int, path: str) -> bool:
 
     systemd mounts such directories and files read-only in every service with a mount namespace, as at /run/credentials.
     """
-    with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
+    with contextlib.ExitStack() as stack, suppress_unless_shortage():
         stack.callback(os.close, root := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC))
         stack.callback(os.close, fd := syscalls.open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
         if not (st := os.fstat(fd)).st_uid and not st.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
@@ -182,7 +183,7 @@ def _devices(pid: int, table: list[mount_table.Mount]) -> list[str]:
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, root := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC))
         for name, number in DEVICES.items():
-            with contextlib.suppress(OSError):
+            with suppress_unless_shortage():
                 stack.callback(os.close, fd := syscalls.open_in_root(root, name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
                 if stat.S_ISCHR((st := os.fstat(fd)).st_mode) and st.st_rdev == number and not os.fstatvfs(fd).f_flag & os.ST_NODEV:
                     found.append(name)

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from mig.kernel import ipc, procfs
+from mig.os_errors import shortage
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 _CLOCK_S = 2
@@ -23,7 +24,9 @@ def used(pids: Sequence[int]) -> dict[int, list[str]]:
     try:
         if procfs.ns(pids[0], "ipc") != procfs.ns(os.getpid(), "ipc"):
             return {pids[0]: found} if (found := _inside(pids[0])) else {}
-    except OSError:
+    except OSError as e:
+        if shortage(e):
+            raise
         return {}  # it has ended, or may not be looked into
     out: dict[int, list[str]] = {}
     for what, row, users in _objects():

@@ -21,6 +21,7 @@ from struct import Struct
 
 from mig.kernel import libc, map_files, process_scan, procfs
 from mig.kernel.libc import oserror
+from mig.os_errors import suppress_unless_shortage
 from mig.records import record
 
 FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT, FAN_UNLIMITED_QUEUE, FAN_UNLIMITED_MARKS = 0x1, 0x2, 0x4, 0x10, 0x20
@@ -267,14 +268,14 @@ def others(
 
     This is one pass over /proc, about 10 ms on a desktop. ``but`` excludes processes, and ``only``, if given, limits the search. For the
     files in ``readers``, read-only descriptors count too. With ``only_writers``, mappings of such descriptors do not.
-    Nor do the descendants of ``roots``, whenever they were forked.
+    Nor do the descendants of ``roots``, whenever they were forked. Raises ``OSError`` for a shortage.
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^0*([0-9a-f]+)-0*([0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
     for pid in only or process_scan.pids(but):
         if pid in but:
             continue
-        try:
+        with suppress_unless_shortage():  # it ended meanwhile
             modes = _descriptor_modes(tid := procfs.live_thread(pid), stat.S_IWUSR | stat.S_IRUSR * bool(readers))
             links = [(f"fd/{fd}", files if mode & stat.S_IWUSR else readers) for fd, mode in modes.items() if mode]
             with open(f"/proc/{tid}/maps", "rb") as f:
@@ -284,8 +285,6 @@ def others(
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
                     if wanted and (file := libc.identity(f"/proc/{tid}/{link}")) in wanted and _is_outside(pid, roots):
                         out.setdefault(file, pid)
-        except OSError:
-            continue  # it ended meanwhile
     return out
 
 

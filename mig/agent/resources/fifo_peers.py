@@ -130,9 +130,13 @@ class FifoPeers:
 
     async def _search(self) -> None:
         keys, may_be_open, self._may_be_open = list(self._pipes), self._may_be_open, False
-        used = await asyncio.to_thread(fifo_openers.awaited)
-        if may_be_open:  # older kernels report an open with O_PATH too
-            used |= (await asyncio.to_thread(openers.others, keys, readers=keys)).keys()
+        try:
+            used = await asyncio.to_thread(fifo_openers.awaited)
+            if may_be_open:  # older kernels report an open with O_PATH too
+                used |= (await asyncio.to_thread(openers.others, keys, readers=keys)).keys()
+        except OSError:  # a shortage; the next round tries again
+            self._may_be_open |= may_be_open
+            return
         for key in used & self._pipes.keys():
             self._on_open(self._pipes[key].path)
 

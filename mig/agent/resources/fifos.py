@@ -123,7 +123,12 @@ class NamedPipes:
     async def _report_holders(self) -> None:
         """Report the opens between the move's last search for holders and the start of the watch."""
         watcher, keys, ours = self._watcher, list(self._held), {os.getpid(), *self._originals}
-        found = await asyncio.to_thread(openers.others, keys, ours, readers=keys, roots=ours)
+        found = None
+        while found is None and watcher is self._watcher:
+            try:
+                found = await asyncio.to_thread(openers.others, keys, ours, readers=keys, roots=ours)
+            except OSError:  # a shortage
+                await asyncio.sleep(0.1)
         if found and watcher is self._watcher and not self._comes_home:
             self._on_open(_path(self._held[next(iter(found))].fd))
 

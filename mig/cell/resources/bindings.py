@@ -19,6 +19,7 @@ from mig.kernel import libc, procfs, tracepoints
 from mig.kernel.tracepoints import Counter, Recorder, Sample
 from mig.network import sockets
 from mig.network.home_names import MOST
+from mig.os_errors import shortage
 
 _INET_SIZES = (16, 28)
 _AUTOBIND_SIZE = 2
@@ -164,7 +165,9 @@ class Bindings:
         except libc.MainThreadExited:
             what = "a socket that it has bound after its main thread's exit cannot be inspected before Linux 6.9"
             return self._warn(f"{what}; if it uses the port as a lock, run it at home (mosrun -h)")
-        except OSError:  # it is closed
+        except OSError as e:  # it is closed
+            if shortage(e):
+                self._warn(f"a socket that it has bound cannot be inspected ({e}); if it uses the port as a lock, check its results")
             return
         try:
             link = os.readlink(f"/proc/self/fd/{copy}")

@@ -55,4 +55,7 @@ def _serve(group: openers.Openers, holders: dict[tuple[int, Key], str], warn: Ca
 
 
 def _has_open(pid: int, key: Key) -> bool:
-    return bool(openers.others([key], only=[pid], readers=[key]))
+    try:
+        return bool(openers.others([key], only=[pid], readers=[key]))
+    except OSError:  # a shortage
+        return True

@@ -8,12 +8,14 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from mig.homefs.guest import Key
 from mig.kernel import openers, pidfd, procfs
 
 log = logging.getLogger(__name__)
+
+_RETRY_S = 0.1
 
 Found = Callable[[int], None]
 """A callback that receives the PID found, or 0 for none."""
@@ -85,7 +87,13 @@ class OpenerScanner:
             for among, only_writers in {(q.among, q.only_writers) for q in due}:
                 questions = [q for q in due if (q.among, q.only_writers) == (among, only_writers)]
                 readers = {q.key for q in questions if q.readers}
-                others = self.scan_now({q.key for q in questions}, readers, among, only_writers=only_writers)
+                try:
+                    others = self.scan_now({q.key for q in questions}, readers, among, only_writers=only_writers)
+                except OSError as e:
+                    log.debug("a scan for a file's users is repeated: %s", e)
+                    with self._wakeup:
+                        self._open += (replace(q, due=time.monotonic() + _RETRY_S) for q in questions)
+                    continue
                 for q in questions:
                     q.found(others.get(q.key, 0))
 

@@ -6,7 +6,6 @@ that scan. It was read after the scan, so its copy in the destination's page sto
 
 from __future__ import annotations
 
-import contextlib
 import errno
 from collections.abc import Sequence
 
@@ -19,6 +18,7 @@ from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import Process, Sink
 from mig.memory.source.precopy_rounds import CannotTrack, PrecopyLoop
 from mig.memory.source.rounds import Policy
+from mig.os_errors import shortage
 
 O_DIRECT = 0o40000
 
@@ -49,9 +49,13 @@ class WriteTracker(PrecopyLoop[dirty_pages.DirtyPages]):
     def _direct(self, pid: int) -> bool:
         """Return whether the process has a file open for direct I/O, whose writes bypass the page tables and so escape tracking."""
         for fd, target in procfs.targets([pid]).get(pid, {}).items():
-            with contextlib.suppress(OSError):  # it ends, or that descriptor was closed
+            try:
                 if target.startswith("/") and procfs.descriptor(pid, fd).flags & O_DIRECT:
                     self.why = f"process {pid} has descriptor {fd} open for direct I/O"
+                    return True
+            except OSError as e:  # it ends, or that descriptor was closed
+                if shortage(e):
+                    self.why = f"process {pid}: {e}"
                     return True
         return False
 

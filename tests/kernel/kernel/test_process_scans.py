@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import queue
+import resource
 import signal
 import subprocess
 import sys
@@ -217,3 +219,16 @@ def test_a_child_that_the_deputy_forks_as_a_scan_begins_is_no_user_of_its_files(
         monkeypatch.setattr(process_scan, "pids", list_after_fork)
         assert scanner.scan_now([key], [key]) == {}
         assert openers.others([key], only=procfs.children(deputy.pid))
+
+
+def test_a_scan_without_a_free_descriptor_is_repeated(tmp_path):
+    (path := tmp_path / "file").write_text("data")
+    found, limits = queue.Queue(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    with running(f"f = open('{path}', 'a')") as writer, contextlib.closing(OpenerScanner(0)) as scanner:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            scanner.schedule(libc.identity(str(path)), found.put, among=writer.pid)
+            time.sleep(0.2)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        assert found.get(timeout=10) == writer.pid
