@@ -18,6 +18,7 @@ from mig.homefs.undo.rollback.progress import RETAINED, Checked
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer.generation import kept_as
 from mig.kernel import libc, syscalls
+from mig.os_errors import shortage
 
 CHANGED = "somebody else has changed it"
 _PERMISSIONS = "somebody else has changed its permissions or owner"
@@ -67,7 +68,7 @@ class ConflictCheck:
                             why, self.checked[key] = "", RETAINED
                             self._overridden.pop(path_of(place, name), None)
                 except OSError as e:
-                    found.setdefault(place.path(), f"it is not where the guest knew it: {e.strerror}")
+                    found.setdefault(place.path(), f"it is not where the guest knew it: {_lasting(e)}")
                 else:
                     found |= {path_of(place, name): why} if why and path_of(place, name) not in found else {}
         for key in history.kept.keys() - set(history.names.values()):
@@ -79,7 +80,7 @@ class ConflictCheck:
                 try:
                     found |= self._of_directory(place)
                 except OSError as e:
-                    found[place.path()] = f"it is not where the guest knew it: {e.strerror}"
+                    found[place.path()] = f"it is not where the guest knew it: {_lasting(e)}"
         history.staying |= {place for place in self._may_stay if place.path() in in_use}
         return [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (self._booted and volatile_dirs.is_lost(path))]
 
@@ -155,7 +156,7 @@ class ConflictCheck:
                     if not files.has_contents(fd, v.size, v.old, self._data(v.generation)):
                         return "the job's user may not write to it"
         except OSError as e:
-            return f"it cannot be checked: {e.strerror}"
+            return f"it cannot be checked: {_lasting(e)}"
         return ""
 
     def _has_other_attributes(self, key: Key, fd: int) -> bool:
@@ -198,3 +199,10 @@ class ConflictCheck:
             history.busy.add(place)
             history.staying |= {place} if may_stay else set()
         return {}
+
+
+def _lasting(e: OSError) -> str:
+    """Return the text of an error that is a conflict. Raise one that is a shortage, for which the restart waits."""
+    if shortage(e):
+        raise e
+    return str(e.strerror)
