@@ -274,6 +274,7 @@ class Keeper(RunningKeeper):
 
     async def _save(self, order: departure.Save) -> None:
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
+        self.row.is_checkpointed = True
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
             await self.send_warnings()  # the checkpoint keeps them

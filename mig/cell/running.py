@@ -116,7 +116,7 @@ class RunningKeeper(DestinationKeeper):
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:
             self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)
-        self.row.hold_until = self.row.since + self.request.hold_s
+        self.row.hold_until, self.row.is_checkpointed = self.row.since + self.request.hold_s, bool(self.request.saves)
         if self.positions is not None:
             self._tasks.spawn(asyncio.to_thread(self.positions.park))
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets

@@ -115,6 +115,17 @@ def test_the_balancer_spreads_jobs_and_leaves_others_alone(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_the_balancer_moves_a_job_with_checkpoints_as_a_whole(lab: Any) -> None:
+    """It cannot be split, and always has new children."""
+    for _ in range(2):
+        lab.spawn("n2", ["mosrun", "-h", "-L", "python3", "-c", LOOP])
+    began, steps = time.time(), "yes | xargs -P2 -I. timeout --foreground 4 sh -c 'while :; do :; done'"
+    job = lab.spawn("n1", ["mosrun", "-A", "1h", "-N", "n2", "sh", "-c", steps])
+    lab.wait_for(lambda: any(m["from"] == "n2" and m["pid"] == job for m in moves(lab, began)), what="the job leaves the busy node")
+    assert {m["pid"] for m in moves(lab, began)} == {job}
+
+
+@pytest.mark.thorough
 def test_balance_moves_to_where_it_runs_best_and_a_lock_holds(lab: Any) -> None:
     jobs = [lab.spawn("n1", ["python3", "-c", LOOP]) for _ in range(2)]
 

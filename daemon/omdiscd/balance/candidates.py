@@ -165,7 +165,7 @@ class Candidates:
             k = self.guests.keeper(root)
             if k is None or k.state is None or k.state.home == self.sampler.info.name or k.state.locked or k.state.state not in _SPLITTABLE:
                 continue
-            if k.state.state == "moving" and not any(inside.get(p) == root != p for p in self.mover.active):
+            if k.state.is_checkpointed or (k.state.state == "moving" and not any(inside.get(p) == root != p for p in self.mover.active)):
                 continue
             tops = [processes[p] for p in busy_subtrees(root, children, lambda p: processes[p].runnable, CPU_BOUND)]
             # those that came with the guest share its rest after a move, or the hold of the user who has placed it
