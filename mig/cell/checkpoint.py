@@ -157,7 +157,7 @@ class CheckpointSource(HostSource):
         self.verify()
         await self.keeper.ask_agent(departure.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), departure.Marked)
         self._is_marked = True
-        self._sockets = [vars(r) for _, r in self.rests]
+        self._sockets = self.saved_rests()
         for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.tracers.reuseport_programs):
             self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
 

@@ -24,8 +24,8 @@ from mig.migration.comparisons import Comparisons
 from mig.migration.peer import Destination
 from mig.migration.sandboxed_source import SandboxedSource
 from mig.model import NodeInfo, ProcessFacts
+from mig.network import options, socket_state, transient_states
 from mig.network import sockets as inet
-from mig.network import transient_states
 
 
 class Freezer:
@@ -42,6 +42,8 @@ class Freezer:
         self.signals = DumpedSignals()
         self.inet: dict[int, inet.Inet] = {}
         """The tree's TCP and UDP sockets at the last scan, by inode."""
+        self.unix_rests: list[socket_state.Rest] = []
+        """The options of the frozen tree's own unix sockets that CRIU does not save."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
         """The tree's io_uring descriptors, by PID."""
         self.used: dict[int, str] = {}
@@ -178,7 +180,7 @@ class Freezer:
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self._unix_state, self._warnings = "", []
+            self._unix_state, self._warnings, self.unix_rests = "", [], []
             self.inet = inet.among(self.targets, self.inet, self._check_unix)
             what = self._unix_state or transient_states.not_now(self.inet.values())
         if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
@@ -195,6 +197,8 @@ class Freezer:
             return  # its channel carries what is unread
         elif kind := unix_queues.unsaved(s):
             self._risk_unix_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
+        if changed := options.of_unix(s):
+            self.unix_rests.append(socket_state.Rest(procfs.inner(pid), fd, changed))
 
     def _risk_unix_state(self, state: str, pid: int, fd: int, result: str) -> None:
         """Make the freeze wait until ``state`` has passed, or else keep a warning of the ``result`` for the arrival."""

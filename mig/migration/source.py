@@ -330,6 +330,10 @@ class SourceBase(Freezer):
     async def meanwhile(self) -> None:
         """Do a subclass's additional work while CRIU dumps. The default does nothing."""
 
+    def saved_rests(self) -> list[dict[str, Any]]:
+        """Return the socket state that travels beside the images."""
+        return [vars(r) for r in (*(r for _, r in self.rests), *self.unix_rests)]
+
     async def _read_unsaved_state(self) -> tuple[list[Setting], list[images.Lock], dict[str, list[int]]]:
         """Read the socket state, process attributes, locks and build IDs that CRIU does not save."""
 
@@ -389,7 +393,7 @@ class SourceBase(Freezer):
             settings=[s.to_map() for s in self.forgotten],
             uses=self.used,
             connections=len(self._plain),
-            sockets=[vars(r) for _, r in self.rests],
+            sockets=self.saved_rests(),
             lacking=self.carrier.lacking(),
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
             cpu_s=self.guest_cpu_s(),

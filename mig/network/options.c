@@ -1,4 +1,4 @@
-/* options: which options of a socket are not as usual (options.py).  There are some 60, and a server stands still meanwhile. */
+/* options: which options of a socket are not as usual (options.py).  There are some 90, and a server stands still meanwhile. */
 #include <string.h>
 #include <sys/socket.h>
 

@@ -1,4 +1,4 @@
-"""The TCP and UDP socket options that move with a guest, and how to find those that a program has changed."""
+"""The socket options that move with a guest, and how to find those that a program has changed."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import socket
 import struct
+import time
 from collections.abc import Iterable, Mapping
 
 from mig import native
@@ -17,15 +18,20 @@ Option = tuple[int, int, bytes]
 """A socket option's level, name and value."""
 
 FORGOTTEN: Table = {
-    # priority, three kinds of timestamps, drop counter, busy polling, pacing rate, zerocopy, rehashing on retransmission, peek offset
-    socket.SOL_SOCKET: (12, 29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74, 42),
-    # SYN retries, linger, deferred accept, window clamp, thin streams, congestion control, user timeout, fast open, unsent limit
-    socket.IPPROTO_TCP: (7, 8, 9, 10, 13, 16, 18, 23, 25, 27, 30, 36, 37),
+    # priority, three kinds of timestamps, drop counter, busy polling, pacing rate, zerocopy, rehashing on retransmission, peek offset,
+    # filter lock, polling of the error queue, transmit times, received priority
+    socket.SOL_SOCKET: (12, 29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74, 42, 44, 45, 61, 82),
+    # segment size, SYN retries, linger, deferred accept, window clamp, thin streams, congestion control, user timeout, fast open,
+    # unsent limit, bounds of the retransmission and ACK timers
+    socket.IPPROTO_TCP: (2, 7, 8, 9, 10, 13, 16, 18, 23, 25, 27, 30, 34, 36, 37, 44, 45, 46),
     # TOS and TTL (of an IPv6 socket), per-packet ancillary data, error queue, path MTU discovery, multicast, port range
-    socket.IPPROTO_IP: (1, 2, 8, 6, 7, 10, 11, 12, 13, 20, 21, 24, 33, 34, 49, 50, 51),
-    socket.IPPROTO_IPV6: (16, 18, 19, 23, 25, 33, 49, 51, 66, 67, 72),
+    socket.IPPROTO_IP: (1, 2, 8, 6, 7, 10, 11, 12, 13, 18, 20, 21, 23, 24, 25, 26, 32, 33, 34, 49, 50, 51),
+    # the same, and flow labels, fragmentation, source address preferences
+    socket.IPPROTO_IPV6: (
+        2, 3, 4, 5, 8, 11, 16, 17, 18, 19, 23, 25, 29, 31, 33, 49, 51, 53, 56, 58, 60, 62, 66, 67, 70, 72, 73, 74, 76, 77,
+    ),
     socket.IPPROTO_UDP: (101, 102, 103, 104),
-}
+}  # fmt: skip
 """The socket options that CRIU does not save, or not always."""
 _CRIU: Table = {
     # port reuse, no routing, broadcast, keepalive, urgent data, no checksums, linger, receive low-water mark, timeouts
@@ -38,11 +44,15 @@ _CRIU: Table = {
     socket.IPPROTO_IPV6: (26, 78),
 }
 ALL: Table = {level: names + _CRIU.get(level, ()) for level, names in FORGOTTEN.items()}
+_UNIX_DEFAULTS = {29: 0, 63: 0, 35: 0, 64: 0, 44: 0, 76: 0, 83: 1}
+"""The options of a unix socket that CRIU does not save: timestamps, filter lock, the sender's pidfd, acceptance of descriptors."""
+CARRIED: Table = {**FORGOTTEN, socket.SOL_SOCKET: (*FORGOTTEN[socket.SOL_SOCKET], *_UNIX_DEFAULTS)}
 CHANGED_BY_READS: Table = {socket.SOL_SOCKET: (42,)}
 V6ONLY = socket.IPPROTO_IPV6, socket.IPV6_V6ONLY
 MOST_PRIORITY = 6
 """The highest SO_PRIORITY that an unprivileged process may set."""
-_MULTICAST = {(0, 33), (0, 34), (0, 49), (41, 18), (41, 19)}
+_SO_TXTIME = 61
+_MULTICAST = {(0, 32), (0, 33), (0, 34), (0, 49), (41, 17), (41, 18), (41, 19)}
 """Multicast options, which are skipped for TCP because the kernel stores other data in those fields."""
 _OPTION = struct.Struct("=iiI16s")
 """``struct option`` of ``options.c``."""
@@ -87,8 +97,20 @@ class ChangedOptions:
         return [o for o in found if o[:2] not in _MULTICAST] if s.type == socket.SOCK_STREAM else found
 
 
+def of_unix(s: socket.socket) -> list[Option]:
+    """Return the non-default options of a unix socket that CRIU does not save."""
+    found = []
+    for name, default in _UNIX_DEFAULTS.items():
+        with contextlib.suppress(OSError):  # an older kernel
+            if (value := s.getsockopt(socket.SOL_SOCKET, name)) != default:
+                found.append((socket.SOL_SOCKET, name, struct.pack("i", value)))
+    return found
+
+
 def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
-    """Return whether an option is just the window clamp that the kernel derives from the buffer size, as the next kernel will too."""
+    """Return whether an option is just a connection's segment size, or the window clamp that the kernel derives from the buffer size."""
+    if (level, name) == (socket.IPPROTO_TCP, socket.TCP_MAXSEG):
+        return bool(s.remote[1])
     if (level, name) != (socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) or not s.remote[1]:
         return False
     room = s.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
@@ -98,7 +120,10 @@ def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
 def put(s: socket.socket, options: Iterable[Option], table: Table) -> None:
     """Set options received from another node. Only those in ``table`` are allowed, because this process is root."""
     for level, name, value in options:
-        too_high = (level, name) == (socket.SOL_SOCKET, socket.SO_PRIORITY) and int.from_bytes(value, "little") > MOST_PRIORITY
-        if name in table.get(level, ()) and not too_high:
+        if name in table.get(level, ()) and not (level == socket.SOL_SOCKET and _needs_root(name, int.from_bytes(value[:4], "little"))):
             with contextlib.suppress(OSError):  # an older kernel, or one with other ways
                 s.setsockopt(level, name, value)
+
+
+def _needs_root(name: int, value: int) -> bool:
+    return (name == socket.SO_PRIORITY and value > MOST_PRIORITY) or (name == _SO_TXTIME and value != time.CLOCK_MONOTONIC)

@@ -81,7 +81,7 @@ def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
             continue
         try:
             with socket.socket(fileno=libc.pidfd_getfd(pids[r.pid], r.fd)) as s:
-                options.put(s, r.options, options.FORGOTTEN)
+                options.put(s, r.options, options.CARRIED)
                 datagrams.put(s, r.unread, pids[r.pid])
                 pending_errors.put(s, r.error, pids[r.pid])
                 if r.sending:

@@ -299,6 +299,22 @@ def options() -> Stops:
         talk(a, b)
 
 
+@moves("options of UDP and listening sockets: ancillary data, fragmentation, segment size, transmit times")
+def rare_options() -> Stops:
+    datagrams, listener = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.create_server((LOOPBACK, 0))
+    flags = {socket.SOL_SOCKET: (44, 45), socket.IPPROTO_IP: (23, 25, 26), socket.IPPROTO_IPV6: (2, 8, 11, 31, 53, 58, 62, 73, 74, 77)}
+    values = {(datagrams, level, name): struct.pack("i", 1) for level, names in flags.items() for name in names}
+    values[datagrams, socket.SOL_SOCKET, 61] = struct.pack("ii", 1, 2)  # SO_TXTIME
+    values[datagrams, socket.IPPROTO_IP, socket.IP_MULTICAST_IF] = socket.inet_aton(LOOPBACK)
+    values[datagrams, socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF] = struct.pack("i", 1)
+    values[listener, socket.IPPROTO_TCP, socket.TCP_MAXSEG] = struct.pack("i", 1300)
+    for (s, level, name), value in values.items():
+        s.setsockopt(level, name, value)
+    while True:
+        yield
+        same([key[1:] for key, value in values.items() if key[0].getsockopt(*key[1:], len(value)) != value], [])
+
+
 @moves("TCP and UDP sockets that have no address yet, or only a port")
 def unconnected() -> Stops:
     free, bound, datagram = socket.socket(), socket.socket(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

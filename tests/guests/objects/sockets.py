@@ -90,6 +90,16 @@ def socket_options() -> Stops:
         same([tuple(array.array("i", data)) for _, _, data in said], [(os.getpid(), os.getuid(), os.getgid())])
 
 
+@moves("options of unix sockets: timestamps")
+def socket_timestamps() -> Stops:
+    a, b = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    b.setsockopt(socket.SOL_SOCKET, so_timestamp := 29, 1)
+    while True:
+        yield
+        a.send(b"now")
+        same([kind for _, kind, _ in b.recvmsg(9, 99)[1]], [so_timestamp])
+
+
 _SERVICE = """
 import os, socket, sys
 s = socket.socket(socket.AF_UNIX, int(sys.argv[2]))
