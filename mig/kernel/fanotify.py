@@ -109,8 +109,9 @@ class AccessRecorder:
     def __init__(self, directory: str) -> None:
         if (fd := int(_libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))) < 0:
             oserror("fanotify_init")
-        self._fds, self._directory = [fd], directory
+        self._fds = [fd]
         try:
+            self._fds.append(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))  # a later lookup might wait for FUSE
             self._mark(_FAN_MARK_ADD, _FAN_ACCESS | _FAN_ONDIR)
         except OSError:
             self.close()
@@ -121,8 +122,8 @@ class AccessRecorder:
         self._mark(_FAN_MARK_MOUNT | (_FAN_MARK_ADD if on else _FAN_MARK_FLUSH), IN_OPEN)
 
     def _mark(self, flags: int, mask: int) -> None:
-        if _libc.fanotify_mark(self._fds[0], flags, mask, _AT_FDCWD, os.fsencode(self._directory)) < 0:
-            oserror("fanotify_mark", self._directory)
+        if _libc.fanotify_mark(self._fds[0], flags, mask, self._fds[1], None) < 0:
+            oserror("fanotify_mark")
 
     def take(self) -> list[Access]:
         """Return the events that are queued now; none after :meth:`close`."""

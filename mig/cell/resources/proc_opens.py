@@ -64,8 +64,6 @@ class ProcOpens:
         try:
             if self._recorder is not None:
                 self._recorder.record_opens(on)
-        except FileNotFoundError:
-            pass  # the cell has ended
         except OSError as e:
             self._on_failure(e)
 
