@@ -42,7 +42,9 @@ _TABLES = ("/mounts", "/mountinfo")
 _GONE = (errno.EINVAL, errno.ENOENT)
 """The errors of an open of an exited process's table, and also of its ``mountstats`` and ID maps."""
 _ALL_OPENS = f"({_path('/proc/*')} && {_path('*/mounts', '*/mountinfo', '*/mountstats', '*id_map')}) || {_path('/etc/mtab')}"
-_RUNTIME = f"({_path('/proc/*')} && {_path(*('*' + name for name in _CGROUP_FILES))}) || {_path('*/openmpi-mca-params.conf')}"
+_HWLOC = f"(dfd == {(1 << 32) - 1} || dfd == {(1 << 64) - 1}) && {_path('/proc/*')}"
+"""hwloc looks for the cgroup mount, and passes -1 as the directory of its other opens."""
+_RUNTIME = f"({_HWLOC}) || ({_path('/proc/*')} && {_path(*('*' + name for name in _CGROUP_FILES))}) || {_path('*/openmpi-mca-params.conf')}"
 _SELINUX = f"{_any_of('pathname.ustring', '/selinux', '/sys/fs/selinux')} || !{_any_of('pathname.ustring', '*')}"
 """Up to Linux 6.18 a filter cannot read a string whose page is not mapped yet, as in libselinux's first probe. Such a call counts too."""
 

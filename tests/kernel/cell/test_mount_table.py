@@ -61,6 +61,13 @@ def probe(path):
         assert reads.read() == is_detected
 
 
+def test_hwloc_is_recognized_by_its_directory_descriptor(group: Path) -> None:
+    code = "import os; os.open('/proc/cpuinfo', 0, dir_fd=-1); os.open('/proc/self/mounts', 0)"
+    with contextlib.closing(detector(group)) as reads:
+        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        assert not reads.read()
+
+
 def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
     script = ": < /proc/mounts; read line"
     with contextlib.closing(detector(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
