@@ -197,7 +197,7 @@ class Tracker:
             self._log_read(path, f.fd)
             return
         source = None
-        with suppress_unless_shortage():  # it has none that the guest could read
+        with suppress_unless_shortage(), contextlib.suppress(BlockingIOError):  # it has none that the guest could read, or that is leased
             source = open(self.root + (path := m[1] + m[2] + b".py"), "rb", opener=_plainly)  # noqa: SIM115
         if source is not None:
             with source:
