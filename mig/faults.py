@@ -37,6 +37,7 @@ class Fault(StrEnum):
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent
     BEFORE_LAST_SEARCH = "before_last_search"  # source, for outside holders; the move goes on meanwhile
+    BEFORE_TRACING = "before_tracing"  # destination, prepared, about to open the tracepoints beside the restore
     BEFORE_RESTORE = "before_restore"  # destination, all images there
     BEFORE_CRIU = "before_criu"  # destination, about to restore; home has released what it had reserved for a guest that returns
     AT_BARRIER = "at_barrier"  # destination, restored and frozen, not yet ready

@@ -71,10 +71,10 @@ class DestinationKeeper(PreparingKeeper):
             rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
             pins=True, shm=True, starts=start is not None, takes_prefixes=True,
         )  # fmt: skip
-        tracing = asyncio.ensure_future(asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent))
+        tracing = asyncio.ensure_future(self._start_tracers())
         await self._send(prepared)
         helpers = procfs.tree(os.getpid())
-        head, locks, marks, ready = await (self._restore() if start is None else self._launch(start))
+        head, locks, marks, ready = await (self._restore(tracing) if start is None else self._launch(start))
         if self.prepared.files is not None:
             self._holds_files = True  # first: see RunningKeeper._watch_files
             self.prepared.files.hold()
@@ -153,7 +153,11 @@ class DestinationKeeper(PreparingKeeper):
             self.notices.append(home.Notice(kind="error", text=locks.warning, prints=True))
         await self._answer_go(self.guest.pid, helpers)
 
-    async def _restore(self) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:
+    async def _start_tracers(self) -> None:
+        await reach(Fault.BEFORE_TRACING)
+        await asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent)
+
+    async def _restore(self, tracing: asyncio.Future[None]) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:
         """Receive the images and restore them. Return their header, the guest's locks and shared files, and the report for the source."""
         cell, img = self.prepared.cell, str(self.work / "img")
         self._warm_up(img)
@@ -185,6 +189,8 @@ class DestinationKeeper(PreparingKeeper):
             self._internal.pin()
         marks = await self._shared_positions(img) if self.facts.shared_files else {}
         shared = self.shared.whole(head.shared) | self.semaphores.for_restore()
+        while self.tracers.parent_death is None and not tracing.done():  # it has to see CRIU set the guest's parent-death signal
+            await asyncio.sleep(0.001)
         await reach(Fault.BEFORE_CRIU)
         await cell.restore(alternatives, lazy=lazy, shared=shared, same_mapped=head.same_mapped)
         self.shared.close()

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.faults.conftest import HOME, nothing_left
+from tests.faults.conftest import HOME, Faults, nothing_left
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.thorough
 
+NODES = ("n1", "n2", "n3")
 JOB = """
 import ctypes, os, sys, time
 first = os.getppid()
@@ -28,7 +31,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_goes_on(lab: LabUnderTest, case: str) -> None:
+def test_it_goes_on(lab: LabUnderTest, faults: Faults, case: str) -> None:
     before, after, warning = CASES[case]
     file = lab.path(HOME, name := f"/var/tmp/resumed-parent-{case}")
     start = 'mosrun -q -A 1h --keep 3 python3 -Sc "$0" "$@" </dev/null >/dev/null 2>&1 & wait'
@@ -40,6 +43,14 @@ def test_it_goes_on(lab: LabUnderTest, case: str) -> None:
     nothing_left(lab)
     lab.wait_for(lambda: not lab.alive(HOME, parent), "its parent has exited")
     file.with_suffix(".end").touch()
-    said = lab.run(HOME, ["mosctl", "recover", checkpoint], 1000, check=True).stderr
+    with ThreadPoolExecutor(1) as pool:
+        for node in NODES:
+            faults.set(node, "before_tracing", "hang")
+        resumed = pool.submit(lab.run, HOME, ["mosctl", "recover", checkpoint], 1000, check=True)
+        lab.wait_for(lambda: any(faults.hit(node, "before_tracing") for node in NODES), "its cell is prepared")
+        time.sleep(1)  # for a restore that does not wait for the tracepoints
+        for node in NODES:
+            faults.clear(node, "before_tracing")
+        said = resumed.result().stderr
     assert f"it was resumed without its parent {parent}, {warning}" in said if warning else "parent" not in said
     nothing_left(lab)
