@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import os
 import stat
@@ -203,6 +204,6 @@ class ConflictCheck:
 
 def _lasting(e: OSError) -> str:
     """Return the text of an error that is a conflict. Raise one that is a shortage, for which the restart waits."""
-    if shortage(e):
+    if shortage(e) and e.errno != errno.EROFS:  # the file's mount has changed
         raise e
     return str(e.strerror)
