@@ -138,6 +138,7 @@ def test_a_home_that_ends_before_it_has_answered(home: Home, host: Host, agent: 
     while third.poll() is None and "fanotify" not in Path(f"/proc/{third.pid}/wchan").read_text():
         time.sleep(0.01)
     home.proc.kill()
+    home.proc.wait()
     assert guest.wait() == -signal.SIGBUS
     for s in (other, third):
         s.end()
