@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 import socket
 import time
@@ -26,6 +27,7 @@ from mig.migration.sandboxed_source import SandboxedSource
 from mig.model import NodeInfo, ProcessFacts
 from mig.network import options, socket_state, transient_states
 from mig.network import sockets as inet
+from mig.os_errors import suppress_unless_shortage
 
 
 class Freezer:
@@ -35,7 +37,7 @@ class Freezer:
         self.dest, self.group, self.facts, self.pid, self.node = dest, group, facts, pid, node
         self.sandbox = SandboxedSource()
         self._renumbered, self._warnings = False, list[str]()
-        self._other_vdso, self._unix_state = False, ""
+        self._other_vdso, self._unsaved_state = False, ""
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
         self.calls: list[restart_syscalls.Call] = []
@@ -180,9 +182,10 @@ class Freezer:
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self._unix_state, self._warnings, self.unix_rests = "", [], []
+            self._unsaved_state, self._warnings, self.unix_rests = "", [], []
             self.inet = inet.among(self.targets, self.inet, self._check_unix)
-            what = self._unix_state or transient_states.not_now(self.inet.values())
+            self._check_memfds()
+            what = self._unsaved_state or transient_states.not_now(self.inet.values())
         if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
             return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
         return f"it has had {what}" if what else ""
@@ -190,21 +193,28 @@ class Freezer:
     def _check_unix(self, s: socket.socket, pid: int, fd: int) -> None:
         """Note the state of a unix socket that the dump would change, and not save."""
         if s.getsockopt(socket.SOL_SOCKET, sockets.SO_PEEK_OFF) >= 0:
-            self._unix_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
+            self._unsaved_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
         elif inet.has_error(s):
-            self._risk_unix_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
+            self._risk_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
         elif any(e.key == self.targets[pid][fd] for e in self.facts.externals):
             return  # its channel carries what is unread
         elif kind := unix_queues.unsaved(s):
-            self._risk_unix_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
+            self._risk_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
         if changed := options.of_unix(s):
             self.unix_rests.append(socket_state.Rest(procfs.inner(pid), fd, changed))
 
-    def _risk_unix_state(self, state: str, pid: int, fd: int, result: str) -> None:
+    def _check_memfds(self) -> None:
+        """Note the extended attributes of memfds, which CRIU does not save."""
+        for pid, fd in ((pid, fd) for pid, its in self.targets.items() for fd, to in its.items() if to.startswith("/memfd:")):
+            with suppress_unless_shortage():  # it was killed
+                if any(name.startswith("user.") for name in os.listxattr(f"/proc/{pid}/fd/{fd}")):
+                    self._risk_state("extended attributes on a memfd", pid, fd, "loses")
+
+    def _risk_state(self, state: str, pid: int, fd: int, result: str) -> None:
         """Make the freeze wait until ``state`` has passed, or else keep a warning of the ``result`` for the arrival."""
         what = f"{state}, descriptor {fd} of process {procfs.inner(pid)}"
         if self.may_wait():
-            self._unix_state = what
+            self._unsaved_state = what
         else:
             self._warnings.append(f"it had to move to {self.dest.node.name}, and {result} {what}; {losses.RUN_AGAIN}")
 
