@@ -4,6 +4,8 @@
  * 1. Root is nobody on NFS with root_squash, so a call on a file that is denied to root is repeated as the user.
  *
  * 2. Firewall rules by user and SO_REUSEPORT go by the credentials with which a socket was created, so a restore creates it as the user.
+ *
+ * 3. SO_PEERCRED of a unix socket shows the effective IDs of the process that called socketpair, listen or connect.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -112,4 +114,54 @@ int socket(int family, int type, int protocol)
 	if (!getenv("MIG_OWNER") || getenv("MIG_FAKE") || (family != AF_INET && family != AF_INET6))
 		return (int)syscall(SYS_socket, family, type, protocol);
 	return become_owner() ? switch_back((int)syscall(SYS_socket, family, type, protocol)) : -1;
+}
+
+static pid_t criu_pid;
+
+__attribute__((constructor)) static void note_criu_pid(void)
+{
+	criu_pid = getpid();
+}
+
+/* a system call on a unix socket, by a process that is being restored with the owner's effective IDs; CRIU's own sockets stay root's */
+static int as_peer(long number, long a, long b, long c, long d)
+{
+	uid_t uid = geteuid();
+	gid_t gid = getegid();
+
+	if (getenv("MIG_FAKE") || getpid() == criu_pid || !become_owner())
+		return (int)syscall(number, a, b, c, d);
+	long owner = syscall(SYS_setfsuid, -1), group = syscall(SYS_setfsgid, -1);
+	long ret = syscall(SYS_setresgid, -1, group, -1) || syscall(SYS_setresuid, -1, owner, -1) ? -1 : syscall(number, a, b, c, d);
+	if (syscall(SYS_setresuid, -1, uid, -1) || syscall(SYS_setresgid, -1, gid, -1))
+		abort();
+	switch_back(0);
+	/* the socket's file may have become inaccessible since the guest connected */
+	return (int)(ret < 0 && errno == EACCES ? syscall(number, a, b, c, d) : ret);
+}
+
+static int has_peer_credentials(int fd)
+{
+	int family = 0, type = 0;
+	socklen_t size = sizeof family;
+
+	return !getsockopt(fd, SOL_SOCKET, SO_DOMAIN, &family, &size) && family == AF_UNIX &&
+	       !getsockopt(fd, SOL_SOCKET, SO_TYPE, &type, &size) && type != SOCK_DGRAM;
+}
+
+int socketpair(int family, int type, int protocol, int ends[2])
+{
+	return as_peer(SYS_socketpair, family, type, protocol, (long)ends);
+}
+
+int listen(int fd, int backlog)
+{
+	return has_peer_credentials(fd) ? as_peer(SYS_listen, fd, backlog, 0, 0) : (int)syscall(SYS_listen, fd, backlog);
+}
+
+int connect(int fd, __CONST_SOCKADDR_ARG address, socklen_t size)
+{
+	long to = (long)address.__sockaddr__;
+
+	return has_peer_credentials(fd) ? as_peer(SYS_connect, fd, to, size, 0) : (int)syscall(SYS_connect, fd, to, size);
 }

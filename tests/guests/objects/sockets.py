@@ -90,6 +90,15 @@ def socket_options() -> Stops:
         same([tuple(array.array("i", data)) for _, _, data in said], [(os.getpid(), os.getuid(), os.getgid())])
 
 
+@moves("user and group of a unix socket's peer (SO_PEERCRED)")
+def peer_credentials() -> Stops:
+    pair = socket.socketpair()
+    while True:
+        yield
+        for s in pair:
+            same(struct.unpack("3i", s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1:], (os.geteuid(), os.getegid()))
+
+
 @moves("options of unix sockets: timestamps")
 def socket_timestamps() -> Stops:
     a, b = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
