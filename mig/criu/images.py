@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
-from mig.criu import layout, timers
+from mig.criu import fired_watches, layout, timers
 from mig.kernel.procfs import read
 from mig.kernel.ptrace import STOP_SIGNALS
 from mig.records import record
@@ -190,14 +190,14 @@ def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]]
     * ``builds`` adds the build IDs of mapped files (:mod:`mig.criu.build_ids`), which the restore verifies.
     * Sizes are removed, because CRIU would refuse a file that has grown or shrunk meanwhile.
     * Listening Unix sockets are put first, or CRIU does not find the peer of a connection that waits to be accepted.
-    * Timers are corrected (:mod:`mig.criu.timers`).
+    * Timers and epoll entries are corrected (:mod:`mig.criu.timers`, :mod:`mig.criu.fired_watches`).
     """
     path = Path(img_dir) / "files.img"
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     held = held_files(img_dir)
     plain, unix = [e for e in entries if e.HasField("reg")], [e for e in entries if e.HasField("usk")]
     changed = _forget_sizes(held, plain) | _open_as_paths(held, plain) | _detach_external_peers(unix) | _add_builds(plain, builds or {})
-    changed |= timers.correct_files(entries)
+    changed |= timers.correct_files(entries) | fired_watches.mark(entries)
     listening = [e for e in unix if e.usk.state == TCP_LISTEN]
     if listening and entries[: len(listening)] != listening:
         entries = [*listening, *(e for e in entries if not (e.HasField("usk") and e.usk.state == TCP_LISTEN))]

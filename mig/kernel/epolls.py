@@ -1,4 +1,4 @@
-"""Check whether the files that an epoll descriptor watches are open in a process tree."""
+"""The entries of an epoll descriptor: whether they have fired, and whether their files are open in a process tree."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import re
+import select
 from collections import Counter
 from collections.abc import Collection
 
@@ -18,6 +19,11 @@ _TARGET = re.compile(rb"^tfd: *(\d+)", re.M)
 
 class _Slot(ctypes.Structure):
     _fields_ = [("epoll", ctypes.c_uint32), ("target", ctypes.c_uint32), ("nth", ctypes.c_uint32)]
+
+
+def has_fired(events: int) -> bool:
+    """Return whether an entry with these ``events`` is a one-shot entry that has fired. Any other includes ``EPOLLERR``."""
+    return events & (select.EPOLLONESHOT | select.EPOLLERR) == select.EPOLLONESHOT
 
 
 def is_leftover(pid: int, fd: int, tree: Collection[int]) -> bool:

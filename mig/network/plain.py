@@ -90,7 +90,7 @@ def choose(its: Mapping[int, Inet], targets: procfs.Targets) -> dict[int, list[W
     for pid, fd, ino, watch in _watches(targets, device(its)) if chosen else ():
         if ino in chosen:
             chosen[ino].append(watch)
-            if (pid, fd) != (able[ino].pid, able[ino].fd) or len(chosen[ino]) > _MOST_WATCHES:
+            if (pid, fd) != (able[ino].pid, able[ino].fd) or len(chosen[ino]) > _MOST_WATCHES or epolls.has_fired(watch[1]):
                 del chosen[ino]
     return chosen if len(chosen) >= FEW else {}
 

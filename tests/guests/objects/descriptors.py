@@ -6,6 +6,7 @@ import mmap
 import os
 import select
 import signal
+import socket
 import struct
 import time
 
@@ -50,6 +51,25 @@ def epoll() -> Stops:
         same(sorted(fd for fd, _ in outer.poll(0)), sorted([r, inner.fileno()]))
         os.read(r, 9), os.read(r2, 9), os.eventfd_read(event)
         outer.modify(r2, select.EPOLLIN | select.EPOLLONESHOT)
+
+
+@moves("epoll with one-shot members that have fired, which report no hangup until they are rearmed")
+def epoll_fired() -> Stops:
+    while True:
+        e, pairs = select.epoll(), [socket.socketpair() for _ in range(4)]
+        for ours, theirs in pairs:
+            e.register(ours, select.EPOLLIN | select.EPOLLONESHOT)
+            theirs.send(b"x")
+        same(len(e.poll(0)), 4)
+        armed = [ours.fileno() for ours, _ in pairs[::2]]
+        for fd in armed:
+            e.modify(fd, select.EPOLLIN | select.EPOLLONESHOT)
+        yield
+        for _, theirs in pairs:
+            theirs.close()
+        same(sorted(fd for fd, _ in e.poll(0)), armed)
+        e.modify(pairs[1][0], select.EPOLLIN | select.EPOLLONESHOT)
+        same(e.poll(0), [(pairs[1][0].fileno(), select.EPOLLIN | select.EPOLLHUP)])
 
 
 @moves("epoll with a member whose descriptor was closed, while a duplicate keeps it open")
