@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from mig import losses
-from mig.criu import hide_memory, images, io_uring, layout, pkeys
-from mig.kernel import libc, procfs
+from mig.criu import hide_memory, images, io_uring, layout, pkeys, timers
+from mig.deputy.restart_syscalls import FUTEX_CMD_MASK, NR_FUTEX
+from mig.kernel import libc, procfs, robust
 from mig.kernel.ptrace import InjectedError, Tracee
 from mig.model import Mapped
 from mig.records import record
@@ -38,8 +39,7 @@ _SPECULATION = {
 _OF_THE_KERNEL = ("[vdso]", "[vvar]", "[vvar_vclock]", "[vsyscall]")
 _NONE = "0 kB"
 _KEYS = "memory protection key"
-_NR_FUTEX = 202
-_FUTEX_COMMAND, _PI_FUTEXES = 0x7F, {6: 1, 7: 1, 8: 1, 11: 2, 12: 2, 13: 1}
+_PI_FUTEXES = {6: 1, 7: 1, 8: 1, 11: 2, 12: 2, 13: 1}
 """How many futexes FUTEX_LOCK_PI, UNLOCK_PI, TRYLOCK_PI, WAIT_REQUEUE_PI, CMP_REQUEUE_PI and LOCK_PI2 take."""
 _LATER = 0
 """A pseudo TID for the attributes of threads that are created later."""
@@ -55,7 +55,7 @@ class Setting(Mapped):
     io: int = 0  # as ioprio_get(2) tells it
     slack: int = SLACK  # ns
     slice: int = 0  # ns of the scheduler's; 0: the ordinary one
-    futexes: list[int] = field(default_factory=list)  # addresses of the priority-inheriting futex call that it is in
+    futexes: list[int] = field(default_factory=list)  # addresses of its robust mutexes, and of the priority-inheriting call that it is in
     cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
     core: int = CORE
     personality: int = 0
@@ -68,6 +68,7 @@ class Setting(Mapped):
     pkru: int = 0  # the main thread's rights, if there are keys
     rings: list[int] = field(default_factory=list)  # its io_uring (mig.criu.io_uring.Ring): one after the other
     ring_places: list[int] = field(default_factory=list)  # where the kernel had their counters
+    timers: list[int] = field(default_factory=list)  # its armed timerfds (mig.criu.timers.Deadline): one after the other
     start: int = 0  # of the process, in ticks as it sees it itself; 0: an older version does not tell
 
     def to_map(self) -> dict[str, Any]:
@@ -155,6 +156,8 @@ class Settings:
                     attributes = libc.sched_getattr(tid)
                     attributes.sched_runtime = s.slice
                     libc.sched_setattr(tid, attributes)
+                if s.timers:
+                    timers.rearm(tid, s.timers)
                 if s.cpus and at_home:
                     os.sched_setaffinity(tid, s.cpus)
             except OSError as e:  # an older kernel, or CPUs that are not there any more
@@ -166,9 +169,10 @@ class Settings:
         return any(s.futexes for s in self.came or [])
 
     def fault_in_futexes(self, pids: Iterable[int]) -> None:
-        """Fetch the pages of the priority-inheriting futexes that the threads wait for. Blocks, and raises ``OSError``.
+        """Fetch the pages of the priority-inheriting futexes that the threads wait for, and of the robust mutexes that they hold.
 
-        Those calls do not wait for a missing page. They fail with ``EFAULT``, and glibc then takes the mutex as locked.
+        Those calls do not wait for a missing page. They fail with ``EFAULT``, and glibc then takes the mutex as locked. Nor does a thread's
+        exit, which leaves the mutex locked. Blocks, and raises ``OSError``.
         """
         for s, pid, _ in self._here(pids):
             for address in s.futexes:
@@ -254,11 +258,17 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
 
 def add_futexes(settings: list[Setting], cores: Mapping[int, Any]) -> None:
     """Add the priority-inheriting futex call with which each thread in ``cores`` resumes to ``settings``, creating entries as needed."""
-    calls = ((tid, regs) for tid, core in cores.items() if (regs := core.thread_info.gpregs).ax == _NR_FUTEX)
-    futexes = {tid: [regs.di, regs.r8][:count] for tid, regs in calls if (count := _PI_FUTEXES.get(regs.si & _FUTEX_COMMAND))}
+    calls = ((tid, regs) for tid, core in cores.items() if (regs := core.thread_info.gpregs).ax == NR_FUTEX)
+    futexes = {tid: [regs.di, regs.r8][:count] for tid, regs in calls if (count := _PI_FUTEXES.get(regs.si & FUTEX_CMD_MASK))}
     settings += [Setting(tid) for tid in futexes.keys() - {s.tid for s in settings}]
     for s in settings:
-        s.futexes = futexes.get(s.tid, [])
+        s.futexes += futexes.get(s.tid, [])
+
+
+def add_timers(settings: Iterable[Setting], deadlines: Mapping[int, list[int]]) -> None:
+    """Add the result of :func:`mig.criu.timers.deadlines` to ``settings``, which have an entry for each process."""
+    for s in settings:
+        s.timers = deadlines.get(s.tid, [])
 
 
 def add_keys(img_dir: str, cores: Mapping[int, Any], settings: Iterable[Setting], pids: Iterable[int]) -> None:
@@ -295,7 +305,7 @@ def _pairs(flat: list[int]) -> Iterator[tuple[int, int]]:
 
 
 def _thread(pid: int, tid: int, status: procfs.Status, ordinary: int) -> Setting:
-    s = Setting(status.nspid[-1], slack=int(procfs.read(f"/proc/{tid}/timerslack_ns")))
+    s = Setting(status.nspid[-1], slack=int(procfs.read(f"/proc/{tid}/timerslack_ns")), futexes=robust.used_at_exit(tid))
     if (io := libc.ioprio_get(tid)) >> 13:
         s.io = io
     attributes = libc.sched_getattr(tid)

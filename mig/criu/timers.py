@@ -3,33 +3,103 @@
 * A periodic timerfd stops at an expiration until somebody asks for its state, so CRIU would save it as disarmed.
 * To the remaining time of an absolute timerfd CRIU adds only the clock's whole seconds. It would expire up to a second early, and a
   disarmed one at once.
+* CRIU restores a timerfd's remaining time, although the guest's clocks run on during the pause. So it is armed again for its deadline.
 * CRIU arms every itimer that has an interval, although those of CPU time keep theirs while they are disarmed.
 * CRIU creates POSIX timers in the main thread, whose CPU time ``CLOCK_THREAD_CPUTIME_ID`` would then measure.
 """
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
-from collections.abc import Iterable
-from typing import Any
+import re
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
-from mig.kernel import libc, procfs
+from mig.kernel import clocks, libc, procfs
 
 _TARGET = "anon_inode:[timerfd]"
 _ABSTIME, _CANCEL_ON_SET = 1, 2
+_SET_TICKS = 0x40085400
+_S = 10**9
+_BASES = {8: time.CLOCK_REALTIME, 9: time.CLOCK_BOOTTIME}
+"""The clocks behind ``CLOCK_REALTIME_ALARM`` and ``CLOCK_BOOTTIME_ALARM``."""
+_STATE = re.compile(rb"clockid: (\d+)\nticks: (\d+)\nsettime flags: (\d+)\nit_value: \((\d+), (\d+)\)\nit_interval: \((\d+), (\d+)\)")
 _OWN_THREAD = 0xFFFFFFFE
 """The kernel's ID of the calling thread's CPU clock. That of another thread has the complement of its TID above the three low bits."""
 
 
-def count_expirations(targets: procfs.Targets) -> None:
-    """Make the kernel count the missed periods of the frozen processes' timers, which /proc omits. Raises ``OSError``."""
+class Deadline(NamedTuple):
+    """An armed timerfd. ``due`` is its next expiration by the guest's clock; times are nanoseconds."""
+
+    fd: int
+    clock: int
+    flags: int
+    due: int
+    interval: int
+    ticks: int
+
+    def at(self, now: int) -> tuple[int, int]:
+        """Return the time from ``now`` to the next expiration, or 0 if there is none, and the number of unread ones."""
+        if now < self.due:
+            return self.due - now, self.ticks
+        if not self.interval:
+            return 0, self.ticks + 1
+        periods, rest = divmod(now - self.due, self.interval)
+        return self.interval - rest, self.ticks + periods + 1
+
+
+def deadlines(targets: procfs.Targets) -> dict[int, list[int]]:
+    """Return the fields of each :class:`Deadline` of the frozen processes, by their PIDs in the guest. Raises ``OSError``.
+
+    This also makes the kernel count the missed periods, which /proc omits.
+    """
+    found: dict[int, list[int]] = {}
     for pid, its in targets.items():
         for fd in (fd for fd, to in its.items() if to == _TARGET):
-            ours = libc.pidfd_getfd(pid, fd)
-            try:
+            with _borrowed(pid, fd) as ours:
                 libc.timerfd_gettime(ours)
-            finally:
-                os.close(ours)
+                state = _STATE.search(procfs.read(f"/proc/self/fdinfo/{ours}"))
+            assert state is not None
+            clock, ticks, flags, seconds, ns, every_s, every_ns = map(int, state.groups())
+            interval = every_s * _S + every_ns
+            if left := seconds * _S + ns or (interval if ticks else 0):
+                due = _now(pid, clock, flags) + left
+                if max(due, interval, ticks) < 1 << 63:  # else it never expires, and does not fit a message
+                    found.setdefault(procfs.inner(pid), []).extend(Deadline(fd, clock, flags, due, interval, ticks))
+    return found
+
+
+def rearm(pid: int, fields: list[int]) -> None:
+    """Arm the timerfds of the restored, still frozen process ``pid`` for their :func:`deadlines`. Raises ``OSError``."""
+    if not clocks.has_namespaces():
+        return
+    for timer in map(Deadline._make, zip(*[iter(fields)] * len(Deadline._fields), strict=False)):
+        with _borrowed(pid, timer.fd) as ours:
+            left, ticks = timer.at(_now(pid, timer.clock, timer.flags))
+            base = time.clock_gettime_ns(_BASES.get(timer.clock, timer.clock)) if left and timer.flags & _ABSTIME else 0
+            libc.timerfd_settime(ours, timer.flags, base + left, timer.interval)
+            if ticks:
+                fcntl.ioctl(ours, _SET_TICKS, ticks.to_bytes(8, "little"))
+
+
+def _now(pid: int, clock: int, flags: int) -> int:
+    """Return the time of the clock that a timer of ``pid`` follows. A relative timer ignores steps of the wall clock."""
+    clock = _BASES.get(clock, clock)
+    if clock == time.CLOCK_REALTIME and flags & _ABSTIME:
+        return time.time_ns()
+    return clocks.now(clocks.offsets_of(pid))[clock == time.CLOCK_BOOTTIME]
+
+
+@contextlib.contextmanager
+def _borrowed(pid: int, fd: int) -> Iterator[int]:
+    ours = libc.pidfd_getfd(pid, fd)
+    try:
+        yield ours
+    finally:
+        os.close(ours)
 
 
 def correct_files(entries: Iterable[Any]) -> bool:

@@ -19,13 +19,26 @@ def now(ahead: Pair = (0, 0)) -> Pair:
     return time.monotonic_ns() + ahead[0], time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ahead[1]
 
 
+def has_namespaces() -> bool:
+    """Return whether this kernel has time namespaces, without which a guest's clocks jump."""
+    return _OFFSETS.exists()
+
+
 def monotonic_offset() -> int:
     """Return by how much our monotonic clock is ahead of the tracepoints'. Not valid after :func:`offset_children`."""
-    return _offsets()["monotonic"] if _OFFSETS.exists() else 0
+    return _offsets()["monotonic"] if has_namespaces() else 0
 
 
-def _offsets() -> dict[str, int]:
-    return {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, _OFFSETS.read_text().splitlines())}
+def offsets_of(pid: int) -> Pair:
+    """Return by how much the clocks of process ``pid`` are ahead of ours. Not valid after :func:`offset_children`. Raises ``OSError``."""
+    if not has_namespaces():
+        return 0, 0
+    theirs, ours = _offsets(Path(f"/proc/{pid}/timens_offsets")), _offsets()
+    return theirs["monotonic"] - ours["monotonic"], theirs["boottime"] - ours["boottime"]
+
+
+def _offsets(path: Path = _OFFSETS) -> dict[str, int]:
+    return {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, path.read_text().splitlines())}
 
 
 def offset_children(ahead: Pair) -> None:
@@ -37,7 +50,7 @@ def offset_children(ahead: Pair) -> None:
 
 def offsets_text(ahead: Pair) -> str:
     """Return the ``timens_offsets`` of a time namespace whose clocks are ``ahead`` of ours; "" on a kernel without time namespaces."""
-    if not _OFFSETS.exists():
+    if not has_namespaces():
         return ""
     # Offsets count from the initial namespace, and a new one starts with those of its creator.
     ours = _offsets()

@@ -305,6 +305,12 @@ def timerfd_gettime(fd: int) -> bytes:
     return spec.raw
 
 
+def timerfd_settime(fd: int, flags: int, value_ns: int, interval_ns: int) -> None:
+    """timerfd_settime(2)."""
+    if _libc.timerfd_settime(fd, flags, (ctypes.c_long * 4)(*divmod(interval_ns, 10**9), *divmod(value_ns, 10**9)), None):
+        oserror("timerfd_settime")
+
+
 def clone3(*, pid: int = 0, cgroup: int = -1, sibling: bool = False) -> int:
     """Fork a child, and return like fork(2). The caller must have only one thread, because this skips all fork handlers.
 

@@ -46,6 +46,8 @@ class Freezer:
         """The tree's TCP and UDP sockets at the last scan, by inode."""
         self.unix_rests: list[socket_state.Rest] = []
         """The options of the frozen tree's own unix sockets that CRIU does not save."""
+        self.deadlines: dict[int, list[int]] = {}
+        """The frozen tree's armed timerfds."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
         """The tree's io_uring descriptors, by PID."""
         self.used: dict[int, str] = {}
@@ -171,7 +173,7 @@ class Freezer:
             raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
         if found := eventfd.first_large(self.targets):
             return f"process {procfs.inner(found[0])} has had a count of 2^32 or more in an eventfd (descriptor {found[1]})"
-        timers.count_expirations(self.targets)
+        self.deadlines = timers.deadlines(self.targets)
         self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
         if self._renumbered and (compares := device_users.reasons(self.targets)):
             return compares[0]

@@ -294,6 +294,7 @@ class SourceBase(Freezer):
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
         process_attrs.add_futexes(self.forgotten, cores := images.carry_cores(self.img))
+        process_attrs.add_timers(self.forgotten, self.deadlines)
         process_attrs.add_keys(self.img, cores, self.forgotten, self.targets)
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()

@@ -14,12 +14,12 @@ import contextlib
 import os
 import re
 import signal
-import struct
+from functools import partial
 from typing import TYPE_CHECKING
 
 from mig import timeouts
 from mig.criu import images
-from mig.kernel import cgroup, pidfd, procfs
+from mig.kernel import cgroup, pidfd, procfs, robust
 from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.model import ProcessId
@@ -28,12 +28,9 @@ from mig.tasks import wait_for
 if TYPE_CHECKING:
     from mig.agent.deputy_link import DeputyLink
     from mig.agent.move.home_source import HomeSource
-    from mig.memory.source.page_source import PageSource
 
 PAGE = 4096
 PREFIX = "mig-held-"
-_ROBUST_LIMIT = 2048
-"""The kernel's own limit on the length of a robust list."""
 
 
 async def keep_exit_writes(source: HomeSource) -> None:
@@ -43,32 +40,13 @@ async def keep_exit_writes(source: HomeSource) -> None:
         return
     pages: dict[int, bytes] = {}
     memory = carrier.source
-    for tid_word, robust in images.exit_words(source.img, procfs.threads(source.pid)):
-        for addr in [a for a in (tid_word, *_robust_words(memory, robust)) if a]:
+    for tid_word, head in images.exit_words(source.img, procfs.threads(source.pid)):
+        for addr in filter(None, (tid_word, *(word for _, word in robust.entries(partial(memory.read, 0), head)))):
             page = addr & ~(PAGE - 1)
             with contextlib.suppress(OSError):
                 pages.setdefault(page, memory.read(0, page, PAGE))
     if pages:
         await memory.save(0, pages)
-
-
-def _robust_words(memory: PageSource, head: int) -> list[int]:
-    """Return the addresses of the futex words in a robust list, walking it as the kernel does."""
-    out: list[int] = []
-    if not head:
-        return out
-    try:
-        entry, offset, pending = struct.unpack("<QqQ", memory.read(0, head, 24))
-        seen = 0
-        while entry & ~1 != head and seen < _ROBUST_LIMIT:
-            out.append((entry & ~1) + offset)
-            (entry,) = struct.unpack("<Q", memory.read(0, entry & ~1, 8))
-            seen += 1
-        if pending:
-            out.append((pending & ~1) + offset)
-    except (OSError, struct.error):
-        pass  # the kernel stops there as well
-    return out
 
 
 class HeldMembers:

@@ -212,6 +212,19 @@ def timerfd_periodic() -> Stops:
         os.close(fd)
 
 
+@moves("periodic timerfd, which also counts the periods of the pause")
+def timerfd_count() -> Stops:
+    while True:
+        first = time.monotonic() + 0.1
+        fd = _timerfd(1, 1, 0.005, first)
+        yield
+        select.select([fd], [], [])
+        least = (time.monotonic() - first) / 0.005
+        count = struct.unpack("q", os.read(fd, 8))[0]
+        between(least - 1, count, (time.monotonic() - first) / 0.005 + 1)
+        os.close(fd)
+
+
 @moves("absolute timerfd, which does not expire early, or at all if it is disarmed")
 def timerfd_absolute() -> Stops:
     while True:
