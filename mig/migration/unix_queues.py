@@ -1,6 +1,7 @@
 """Find the messages in the queue of a frozen tree's unix socket that CRIU would not save as they are.
 
-CRIU takes an empty datagram for the end of the queue, and out-of-band data for ordinary data.
+CRIU takes an empty datagram for the end of the queue, and out-of-band data for ordinary data. It resends all datagrams through one socket,
+so a reply could go to another sender.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ def unsaved(s: socket.socket) -> str:
         return "out-of-band data" if _has(s, select.POLLPRI) and not s.getsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE) else ""
     # A peek with an offset passes over an empty datagram that has been peeked at, so a finding is kept until the queue is empty.
     was_marked = s.getsockopt(socket.SOL_SOCKET, socket.SO_MARK) == _HAD_EMPTY
-    sizes = _sizes(s) if _has(s, select.POLLIN) and not s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) else []
-    has_empty = bool(sizes) and (was_marked or 0 in sizes)
+    queue = _queue(s) if _has(s, select.POLLIN) and not s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) else []
+    has_empty = bool(queue) and (was_marked or any(size == 0 for size, _ in queue))
     if has_empty != was_marked:
         with contextlib.suppress(PermissionError):  # without CAP_NET_ADMIN
             s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _HAD_EMPTY if has_empty else 0)
-    return "an empty datagram" if has_empty else ""
+    has_sender = s.type == socket.SOCK_DGRAM and any(is_named for _, is_named in queue)
+    return "an empty datagram" if has_empty else "a datagram from a named socket" if has_sender else ""
 
 
 def _has(s: socket.socket, event: int) -> bool:
@@ -40,20 +42,20 @@ def _has(s: socket.socket, event: int) -> bool:
     return any(events & event for _, events in poll.poll(0))
 
 
-def _sizes(s: socket.socket) -> list[int]:
-    """Return the sizes of the queued datagrams. The first may be listed twice."""
-    sizes: list[int] = []
+def _queue(s: socket.socket) -> list[tuple[int, bool]]:
+    """Return the size of each queued datagram, and whether its sender has a name. The first may be listed twice."""
+    queue: list[tuple[int, bool]] = []
     offset, scratch = 0, bytearray(1)
     try:
         while True:
-            if sizes:  # the first peek has no offset, so that it also finds an empty datagram that the program has peeked at
+            if queue:  # the first peek has no offset, so that it also finds an empty datagram that the program has peeked at
                 s.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, offset)
-            size = s.recv_into(scratch, 1, _PEEK)
+            size, sender = s.recvfrom_into(scratch, 1, _PEEK)
             if not size and s.type == socket.SOCK_SEQPACKET and _has(s, select.POLLRDHUP) and offset >= unread(s):
-                return sizes  # the end of file
-            offset += size if sizes else 0
-            sizes.append(size)
+                return queue  # the end of file
+            offset += size if queue else 0
+            queue.append((size, bool(sender)))
     except BlockingIOError:
-        return sizes
+        return queue
     finally:
         s.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, -1)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
@@ -16,7 +18,14 @@ a, b = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGR
 b.bind(('127.0.0.1', 0)); a.connect(b.getsockname()); a.send(b'head', socket.MSG_MORE)
 """
 URGENT = "a, b = socket.socketpair(); a.send(b'ab'); a.send(b'!', socket.MSG_OOB)"
+NAMED = """
+import tempfile
+a, b, c = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(3))
+d = tempfile.mkdtemp()
+[s.bind(f'{d}/{name}') for name, s in zip('abc', (a, b, c))]; a.connect(f'{d}/b'); c.sendto(b'from c', f'{d}/b')
+"""
 PASSING = {
+    "a datagram from a named socket": (NAMED, "os.path.basename(b.recvfrom(9)[1])", "c"),
     "an empty datagram": (DATAGRAMS, "[b.recv(9) for _ in range(3)]", [b"first", b"", b"last"]),
     "an incomplete datagram": (CORKED, "a.send(b'tail') and b.recv(99)", b"headtail"),
     "out-of-band data": (URGENT, "b.recv(9, socket.MSG_OOB), b.recv(9)", (b"!", b"ab")),
@@ -29,10 +38,10 @@ def test_a_move_fails_until_it_has_passed(lab: LabUnderTest, what: str) -> None:
     create, read, result = PASSING[what]
     with servant(lab) as s:
         s.do(f"import socket\n{create}")
-        moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
+        moved = lab.run(HOME, ["migrate", "--own-sockets", str(s.pid), "n2"])
         assert moved.returncode == 4 and what in moved.stderr, moved
         assert s.ask(read) == result
-        s.move("n2")
+        lab.run(HOME, ["migrate", "--own-sockets", str(s.pid), "n2"], check=True)
         assert s.end() == 0
 
 
@@ -73,6 +82,48 @@ def test_a_thread_keeps_waiting_for_a_priority_inheriting_futex(lab: LabUnderTes
             assert migrate(lab, s.pid, to, mode="post-copy")["mode"] == "post-copy"
         lab.run(HOME, ["kill", "-CONT", str(s.pid)], check=True)
         assert s.ask("list(results), futex(UNLOCK_PI), waiter.join(), results") == ([], 0, None, [0])
+
+
+OWNER = """
+import threading
+c, memory = ctypes.CDLL(None), mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE)
+memory.write(b'\\1' * len(memory))
+mutex, attributes = ctypes.byref(ctypes.c_char.from_buffer(memory, 60 << 20)), ctypes.create_string_buffer(8)
+c.pthread_mutexattr_setrobust(attributes, 1), c.pthread_mutex_init(mutex, attributes)
+locked = threading.Event()
+def own():
+    c.pthread_mutex_lock(mutex), locked.set()
+    while os.stat('/').st_dev == home:
+        time.sleep(0.001)
+home = os.stat('/').st_dev
+(owner := threading.Thread(target=own)).start()
+locked.wait()
+"""
+
+
+def test_a_robust_mutex_is_abandoned_if_its_owner_exits_before_its_page_has_arrived(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(OWNER)
+        assert migrate(lab, s.pid, "n2", mode="post-copy")["mode"] == "post-copy"
+        assert s.ask("owner.join(), time.sleep(0.1), c.pthread_mutex_trylock(mutex)") == (None, None, errno.EOWNERDEAD)
+
+
+SERVER = """
+import socket, struct, tempfile
+server, waiting = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+server.bind(name := tempfile.mkdtemp() + '/socket'), server.listen(), waiting.connect(name)
+def peer(s):
+    return struct.unpack('3i', s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+"""
+
+
+def test_a_unix_server_and_its_clients_see_each_others_user(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(SERVER)
+        for to in ("n2", "home"):
+            lab.run(HOME, ["migrate", "--own-sockets", str(s.pid), to], check=True)
+            s.do("accepted = server.accept()[0]; waiting = socket.socket(socket.AF_UNIX); waiting.connect(name)")
+            assert s.ask("peer(accepted), peer(waiting)") == s.ask("((os.getpid(), os.geteuid(), os.getegid()),) * 2")
 
 
 TYPIST = """
