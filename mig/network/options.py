@@ -43,7 +43,11 @@ _CRIU: Table = {
     # IPv6 only, any address
     socket.IPPROTO_IPV6: (26, 78),
 }
-ALL: Table = {level: names + _CRIU.get(level, ()) for level, names in FORGOTTEN.items()}
+ALL: Table = {
+    level: tuple(name for name in names + _CRIU.get(level, ()) if (level, name) != (socket.IPPROTO_TCP, socket.TCP_MAXSEG))
+    for level, names in FORGOTTEN.items()
+}
+"""The options of a connection that is saved without CRIU. Its segment size is part of its TCP state."""
 _UNIX_DEFAULTS = {29: 0, 63: 0, 35: 0, 64: 0, 44: 0, 76: 0, 83: 1}
 """The options of a unix socket that CRIU does not save: timestamps, filter lock, the sender's pidfd, acceptance of descriptors."""
 CARRIED: Table = {**FORGOTTEN, socket.SOL_SOCKET: (*FORGOTTEN[socket.SOL_SOCKET], *_UNIX_DEFAULTS)}
