@@ -6,7 +6,6 @@ Keeping the writes of every pipe atomic and ordered for that case would cost the
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -15,6 +14,7 @@ from mig.channels.records import interleaved
 from mig.kernel import inotify, procfs
 from mig.kernel.fanotify import OpenWatcher
 from mig.kernel.tracepoints import close_later
+from mig.os_errors import suppress_unless_shortage
 
 
 class _AnyOpen:
@@ -85,11 +85,14 @@ class LateWriters:
                 return
 
     def _writes(self, pid: int) -> bool:
-        with contextlib.suppress(OSError), os.scandir(f"/proc/{procfs.live_thread(pid)}/fd") as links:  # after an exit, a close follows
-            for link in links:
-                with contextlib.suppress(OSError):
-                    if os.readlink(link) in self._targets and os.lstat(link).st_mode & stat.S_IWUSR:
-                        return True
+        try:
+            with suppress_unless_shortage(), os.scandir(f"/proc/{procfs.live_thread(pid)}/fd") as links:  # after an exit, a close follows
+                for link in links:
+                    with suppress_unless_shortage():
+                        if os.readlink(link) in self._targets and os.lstat(link).st_mode & stat.S_IWUSR:
+                            return True
+        except OSError:
+            return True  # it may
         return False
 
     def close(self) -> None:

@@ -23,6 +23,7 @@ from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
 from mig.kernel import pidfd, syscalls
 from mig.kernel.fullio import write_all
+from mig.os_errors import suppress_unless_shortage
 
 Do = Callable[[Request], bytes | int | Deferred]
 Table = dict[int, Do]
@@ -175,7 +176,7 @@ def used_mounts(file: str, paths: Iterable[str]) -> dict[Key, dict[int, bytes]]:
     with syscalls.as_root():
         logged = set(_read(file) if file else ())
     for path in ways | {path for _, path in logged}:
-        with contextlib.suppress(OSError), contextlib.ExitStack() as held:  # it is gone, or no directory
+        with suppress_unless_shortage(), contextlib.ExitStack() as held:  # it is gone, or no directory
             held.callback(os.close, fd := syscalls.open_directly(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
             key = (st := os.stat(fd)).st_dev, st.st_ino
             if path in ways or (key, path) in logged:

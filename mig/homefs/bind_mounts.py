@@ -14,6 +14,7 @@ import os
 
 from mig.homefs.node import Node
 from mig.kernel import libc, mount_api, mounts, openers
+from mig.os_errors import shortage
 
 
 def mount_id(fd: int) -> int:
@@ -56,10 +57,13 @@ def is_covered(directory: Node, above: Node) -> bool:
     """Return whether the name of ``directory`` now leads to it on a mount with other flags."""
     if directory.fd < 0 or above.fd < 0:
         return False
-    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
-        opened.callback(os.close, fd := os.open(directory.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd))
-        if mount_id(fd) != mount_of(directory) and libc.identity(f"/proc/self/fd/{fd}") == directory.key:
-            return os.fstatvfs(fd).f_flag != os.fstatvfs(directory.fd).f_flag
+    try:
+        with contextlib.ExitStack() as opened:
+            opened.callback(os.close, fd := os.open(directory.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd))
+            if mount_id(fd) != mount_of(directory) and libc.identity(f"/proc/self/fd/{fd}") == directory.key:
+                return os.fstatvfs(fd).f_flag != os.fstatvfs(directory.fd).f_flag
+    except OSError as e:
+        return shortage(e) is not None  # then the next lookup decides
     return False
 
 

@@ -6,19 +6,19 @@ Of another guest it shows only that its file server has the directory open.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Mapping
 
 from mig import process_names
 from mig.kernel import libc, process_scan, procfs
+from mig.os_errors import suppress_unless_shortage
 
 
 def find_conflict(is_exclusive: Mapping[int, bool], own_server: int) -> str:
     """Return a message if another process may hold a conflicting lock, else "". The keys are the low 32 bits of inode numbers. Blocking."""
     for pid in process_scan.pids({own_server, os.getpid()}):
         for fd, path in procfs.targets([pid]).get(pid, {}).items():
-            with contextlib.suppress(OSError):  # closed meanwhile
+            with suppress_unless_shortage():  # closed meanwhile
                 link = f"/proc/{procfs.live_thread(pid)}/fd/{fd}"
                 ours = is_exclusive.get(libc.identity(link)[1] & 0xFFFFFFFF) if path.startswith("/") else None
                 if ours is not None and (who := _rival(pid, fd, is_exclusive=ours)) and os.path.isdir(link):

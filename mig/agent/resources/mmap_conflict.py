@@ -214,7 +214,11 @@ class ConflictResolver:
         """Report a conflict with the guest's locks on directories, once. If there is none and it keeps locking, bring it home."""
         if self._has_lock_conflict:
             return
-        epoch, conflict = self._guest.life.epoch, await asyncio.to_thread(find_conflict, m.is_exclusive, files.proc.pid)
+        epoch = self._guest.life.epoch
+        try:
+            conflict = await asyncio.to_thread(find_conflict, m.is_exclusive, files.proc.pid)
+        except OSError as e:
+            conflict = f"it has locked a directory away from home, which cannot look for other holders ({e}); {losses.RUN_AGAIN}"
         if self._is_restoring_here() or epoch != self._guest.life.epoch:  # the holder may be its own copy
             return
         if conflict:

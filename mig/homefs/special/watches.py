@@ -26,6 +26,7 @@ from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
 from mig.kernel import fanotify, handles, inotify
+from mig.os_errors import suppress_unless_shortage
 
 WATCH, MISSED = b"trusted.mig.watch.", b"trusted.mig.missed"
 """``WATCH`` is followed by ``NODE.MASK.AGE``, where AGE bounds the watch's age in milliseconds, and has an empty value. The value of
@@ -261,10 +262,14 @@ class WatchLayer:
                 for node in filter(None, (directory, file)):
                     self._note(0, node, b"", change.mask, is_exact=False)
         for node in self._paths if unwatched else ():
-            with contextlib.suppress(OSError), os.scandir(self._nodes.path(node)) as listing:  # not a directory, or gone
-                for entry in listing:
-                    if entry.is_dir(follow_symlinks=False) and (mask := unwatched.get(_handle(entry.path))):
-                        self._note(node, 0, os.fsencode(entry.name), mask, is_exact=True)
+            try:
+                with suppress_unless_shortage(), os.scandir(self._nodes.path(node)) as listing:  # not a directory, or gone
+                    for entry in listing:
+                        if entry.is_dir(follow_symlinks=False) and (mask := unwatched.get(_handle(entry.path))):
+                            self._note(node, 0, os.fsencode(entry.name), mask, is_exact=True)
+            except OSError:  # any of the events may be for this directory
+                for mask in unwatched.values():
+                    self._note(0, node, b"", mask, is_exact=False)
 
     def _take_missed(self, size: int) -> bytes:
         self._read_events()

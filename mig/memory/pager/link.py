@@ -21,6 +21,7 @@ from mig.kernel.ready import readable
 from mig.messages import pager
 from mig.messages.message import Message, read
 from mig.messages.migration import MemorySource
+from mig.os_errors import shortage
 from mig.tasks import Tasks, wait_for
 
 log = logging.getLogger(__name__)
@@ -304,12 +305,13 @@ def _holders(fd: int, target: str) -> list[int]:
 
 
 def _userfaultfds(guardian: int) -> list[int]:
-    """Duplicate every userfaultfd of an fd holder; return none if it is gone."""
+    """Duplicate every userfaultfd of an fd holder; return none if it is gone, or if we have no room for all."""
     held = []
     try:
         for fd in os.listdir(f"/proc/{guardian}/fd"):
             if "userfaultfd" in os.readlink(f"/proc/{guardian}/fd/{fd}"):
                 held.append(libc.pidfd_getfd(guardian, int(fd)))
-    except OSError:
-        pass  # it has just died: what we have is all
+    except OSError as e:
+        while shortage(e) and held:  # a part of them would pass for all
+            os.close(held.pop())
     return held
