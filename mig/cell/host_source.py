@@ -199,7 +199,7 @@ class HostSource(SourceBase):
 
     def late_signals(self) -> list[tuple[int, int]]:
         """Return the stops and continues that have bypassed home since the dump."""
-        return self._stops.signals() if self._stops is not None else []
+        return self._stops.signals(self._warnings.append) if self._stops is not None else []
 
     def carried(self) -> dict[int, bytes]:
         """Return the guest's unread input, and the notices that an older home has ignored."""

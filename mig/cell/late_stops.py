@@ -7,16 +7,14 @@ shutdown's, which the move is meant to escape.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from mig.criu import images
 from mig.kernel import procfs
 from mig.kernel.ptrace import STOP_SIGNALS, stopped
-
-log = logging.getLogger(__name__)
+from mig.os_errors import shortage
 
 _STOP, _STOPS = 1 << (signal.SIGSTOP - 1), sum(1 << (sig - 1) for sig in STOP_SIGNALS)
 
@@ -28,7 +26,7 @@ class LateStops:
         self._numbers = {pid: number for pid, number in numbers.items() if os.path.exists(f"{img}/core-{number}.img")}
         self._stopping = {pid for pid, number in self._numbers.items() if images.will_stop(img, number)}
 
-    def signals(self) -> list[tuple[int, int]]:
+    def signals(self, warn: Callable[[str], None]) -> list[tuple[int, int]]:
         """Return the PID in the images, and the signal, for each copy whose original has been stopped or continued since the dump."""
         found = []
         for pid, number in self._numbers.items():
@@ -36,7 +34,8 @@ class LateStops:
                 if sig := self._signal(pid):
                     found.append((number, sig))
             except OSError as e:
-                log.warning("a SIGSTOP or SIGCONT for process %d may be missed: %s", number, e)
+                if shortage(e):
+                    warn(f"a SIGSTOP or SIGCONT for process {number} may have been missed during its move ({e}); send it again")
         return found
 
     def _signal(self, pid: int) -> int:

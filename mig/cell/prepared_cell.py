@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mig import paths
+from mig.cell.namespaces import start_times
 from mig.cell.namespaces.cell import Cell
 from mig.cell.namespaces.spec import CellSpec, Placeholders
 from mig.cell.namespaces.start_times import StartTimes, proc_of
@@ -18,6 +19,7 @@ from mig.cell.resources.proxies import Proxies
 from mig.homefs.client import mount, prefetch
 from mig.kernel import cgroup, libc, netlink, procfs
 from mig.model import ProcessFacts
+from mig.os_errors import suppress_unless_shortage
 from mig.pids.ranges import PidRange
 
 log = logging.getLogger(__name__)
@@ -101,7 +103,7 @@ class PreparedCell:
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)
-            with contextlib.suppress(OSError):  # a home without FUSE cannot preserve start times
+            with suppress_unless_shortage():  # a home without FUSE cannot preserve start times
                 self._proc = proc_of(self.cell.init_pid)
                 self.start_times = StartTimes(self.cell.init_pid, self._proc, facts.tree)
         except BaseException:
@@ -145,13 +147,13 @@ class PreparedCell:
         return times
 
     def restore_start_times(self, times: dict[int, int]) -> None:
-        """Reinstall the start time overrides after an aborted move. A failure is only logged."""
+        """Reinstall the start time overrides after an aborted move. A failure is a warning."""
         if not times or self.start_times is not None:
             return
         try:
             self.start_times = StartTimes(self.cell.init_pid, self._proc)
         except (OSError, RuntimeError) as e:  # the cell was killed, or no thread can be had
-            log.warning("cannot preserve the start times of the guest's processes: %s", e)
+            start_times.report_failure(e)
         else:
             self.start_times.tell(times)
 

@@ -383,7 +383,8 @@ class RunningKeeper(DestinationKeeper):
             await self.tracers.directory_locks.flush()
         if self.tracers.parent_death is not None:
             await self.tracers.parent_death.flush(self.guest, self.tell_agent)
-        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in self.tracers.take_warnings()]
+        warnings = self.tracers.take_warnings() + losses.take_warnings(self.node.name)
+        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in warnings]
         notices += self.tracers.cpu_clocks.take()
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
         if not self.held:  # CRIU changes the registers

@@ -7,7 +7,6 @@ locks for the guest. Other waiters are kept out even if they have waited longer 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 import struct
@@ -15,15 +14,13 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
-from mig import process_names, spawn, timeouts, wire
+from mig import losses, process_names, spawn, timeouts, wire
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, Lock, hand_over, length, may_read, records
 from mig.kernel.libc import process_vm_readv, process_vm_writev
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.messages.release_locks import AskTable, Table
 from mig.model import HeldLock
-
-log = logging.getLogger(__name__)
 
 F_GETLK, F_SETLK = 5, 6
 FLOCK = struct.Struct("hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
@@ -51,7 +48,7 @@ async def hand_over_all(pids: Collection[int], table: Callable[[], Awaitable[lis
                 await wire.asend(ours, **Table(locks=await table()).to_map())
     await spawn.ended(helper.pid)
     if status := helper.wait():
-        log.error("record locks of %s may have gone to others: the helper that hands them over ended with %d", holders, status)
+        losses.report(f"its record locks may have gone to other processes in a move, because their handover ended with status {status}")
 
 
 def _hand_over_process(pid: int, table: Callable[[], list[HeldLock]]) -> None:

@@ -9,18 +9,15 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import functools
-import logging
 import os
 import re
 import time
 from collections.abc import Callable, Iterable
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs
 from mig.records import record
-
-log = logging.getLogger(__name__)
 
 _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)", re.M)
 
@@ -86,12 +83,12 @@ def release(pids: Iterable[int], note: Callable[[list[tuple[int, int, bool]]], N
 
 
 def take_again(held: list[Flock]) -> None:
-    """Retake the released locks after an aborted move, before the thaw. A lock that another process took meanwhile is logged as lost."""
+    """Retake the released locks after an aborted move, before the thaw. A lock that another process took meanwhile is reported as lost."""
     deadline = time.monotonic() + timeouts.LOCK_HOLDER()
     for h in held:
         while not _taken(h):
             if time.monotonic() >= deadline:
-                log.error("another process took a lock while the process was frozen; it resumes without the lock")
+                losses.report("another process took one of its file locks during a move that failed, and it runs on without that")
                 break
             time.sleep(0.01)
     forget(held)

@@ -6,15 +6,13 @@ section alongside its owner.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
-from mig.kernel import robust
+from mig import losses
+from mig.kernel import procfs, robust
 from mig.memory.frames import PAGE
 from mig.memory.source.carrier import Carrier
 from mig.memory.source.lazy_memory import LazyMemory
-
-log = logging.getLogger(__name__)
 
 
 async def disown(pids: Iterable[int], carrier: Carrier) -> None:
@@ -30,4 +28,5 @@ async def disown(pids: Iterable[int], carrier: Carrier) -> None:
                 await memory.save(places[pid], {page: memory.read(places[pid], page, PAGE) for page in pages})
             robust.empty(pid, heads)
         except OSError as e:
-            log.error("robust mutexes of process %d may be taken for abandoned: %s", pid, e)
+            if not procfs.is_dying(pid):
+                losses.report(f"other processes may take its robust mutexes for abandoned after a move ({e})")

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import field
 from typing import Protocol
 
-from mig import progress, timeouts
+from mig import losses, progress, timeouts
 from mig.errors import MigError, MoveFailed
 from mig.faults import Fault, reach, run_step
 from mig.kernel import reserve
@@ -61,6 +61,13 @@ class Result:
 
 _BEFORE = {m.Step.FREEZE: Fault.BEFORE_FREEZE}
 _AFTER = {m.Step.FREEZE: Fault.AFTER_FREEZE, m.Step.DUMP: Fault.AFTER_DUMP, m.Step.VERIFY: Fault.BEFORE_COMMIT}
+_TAKES = {
+    m.Step.HOLD: "its input", m.Step.FREEZE: "its interrupted system calls and its network", m.Step.DUMP: "its unread datagrams",
+    m.Step.DRAIN: "its unread input", m.Step.LOCKS: "its file locks", m.Step.SHIP: "the names of its sockets",
+}  # fmt: skip
+"""What a step takes from the process, which lacks it if the undo fails."""
+_ENDED = (ProcessLookupError, EOFError, ConnectionError)
+"""The errors of an undo whose guest has exited, or is lost with its helpers."""
 
 
 def describe(e: BaseException) -> str:
@@ -130,8 +137,10 @@ class Runner:
             case m.Undo(step=step):
                 try:
                     await self.actions.undo(step)
-                except Exception:
+                except Exception as e:
                     log.exception("undo of %s failed; continuing the rollback", step.value)
+                    if step in _TAKES and not isinstance(e, _ENDED):
+                        losses.report(f"a rollback could not give it back {_TAKES[step]} ({describe(e)})")
                 return self.machine.handle(m.Done(step, undo=True))
             case m.WriteCommit():
                 if self._cancel:

@@ -161,8 +161,7 @@ class FileServerLink:
 
     async def give_up_locks(self) -> None:
         """After an aborted move, return the file locks from the copy to the original."""
-        if lost := (await self.ask(f.GivenUp(), f.LocksBack)).lost:
-            log.error("%d lock(s) were taken by others while the guest was frozen; it continues without them", lost)
+        await self.ask(f.GivenUp(), f.LocksBack)  # the server reports those that others have taken
 
     async def stop(self) -> None:
         """Terminate the server; idempotent."""

@@ -9,18 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import os
 import queue
 import stat
 import threading
 from collections.abc import Iterable, Mapping
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.homefs import protocol as p
 from mig.kernel import libc, procfs
-
-log = logging.getLogger(__name__)
 
 _STAGING = "tty"
 """The directory in /proc on which the FUSE file system is mounted temporarily, as the source of the bind mounts."""
@@ -34,6 +31,11 @@ _FOR_EVER = 1 << 40
 def proc_of(init: int) -> int:
     """Open the cell's /proc. Its path crosses home's files, so keeping the descriptor avoids blocking on an unreachable home later."""
     return os.open(f"/proc/{init}/root/proc", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+
+
+def report_failure(error: Exception) -> None:
+    """Warn that the overrides are missing."""
+    losses.warn(f"its processes have got other start times ({error}), so psutil takes them for new ones")
 
 
 class StartTimes:
@@ -113,7 +115,7 @@ class StartTimes:
                 with contextlib.suppress(OSError):  # it has ended
                     libc.umount2(f"{pid}/stat", libc.MNT_DETACH)
         except OSError as e:
-            log.warning("cannot preserve the start times of the guest's processes: %s", e)
+            report_failure(e)
         finally:
             os.close(namespace)
             os.close(proc)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 
 import pytest
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.errors import MigError, MoveFailed
 from mig.migration.machine import Outcome, Step
 from mig.migration.runner import Runner, as_error
@@ -47,6 +48,20 @@ def test_a_commit_that_fails_is_rolled_back(error: Exception) -> None:
     assert result.outcome is Outcome.ROLLED_BACK and acts.undone == PLAN[::-1]
     told: MigError = as_error(result, "it was not moved", "n2")
     assert str(error) in told.message
+
+
+@pytest.mark.parametrize(("error", "is_lost"), [(OSError(errno.EMFILE, "no descriptor"), True), (ProcessLookupError(), False)])
+def test_an_undo_that_fails_is_reported_and_the_rollback_goes_on(error: Exception, is_lost: bool) -> None:
+    class Failing(Acts):
+        async def undo(self, step: Step) -> None:
+            await super().undo(step)
+            if step is Step.DRAIN:
+                raise error
+
+    losses.take()
+    asyncio.run(Runner(acts := Failing(MoveFailed("at the commit")), PLAN).run())
+    assert acts.undone == PLAN[::-1]
+    assert ["its unread input (no descriptor)" in loss for loss in losses.take()] == [True] * is_lost
 
 
 @pytest.mark.parametrize("advances", [True, False])
