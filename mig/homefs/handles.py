@@ -91,6 +91,10 @@ class HandleTable:
         self._next = 1
         self._lock = threading.Lock()
 
+    def count(self) -> int:
+        """Return the number of handles."""
+        return len(self.files) + len(self.directories)
+
     def add(self, opened: OpenFile | OpenDirectory, marks: int = 0) -> int:
         """Return a new handle with the bits ``marks`` for ``opened``, which :meth:`release` closes."""
         with self._lock:

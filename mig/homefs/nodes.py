@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import filterfalse
 from typing import NamedTuple
 
-from mig.homefs import bind_mounts
+from mig.homefs import bind_mounts, headroom
 from mig.homefs import protocol as p
 from mig.homefs.coherence import installed
 from mig.homefs.coherence.cached_metadata import CachedMetadata
@@ -206,6 +206,7 @@ class NodeTable(CachedMetadata):
 
     def _examine(self, fd: int, name: bytes) -> _Examined:
         try:
+            headroom.check_lookup(fd)
             until, st = time.monotonic(), os.stat(fd)
             birth = _read_birth(fd) if self._sends_births else p.UNKNOWN_BIRTH
         except OSError:

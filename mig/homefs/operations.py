@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from mig.homefs import directories, ioctls, threads
+from mig.homefs import directories, headroom, ioctls, threads
 from mig.homefs import protocol as p
 from mig.homefs.arrival import Arrival
 from mig.homefs.coherence.contents import Revoke, SharingTracker
@@ -211,6 +211,7 @@ class Operations(NameOperations):
         flags, mode, umask, _ = p.CREATE_IN.unpack_from(r.body)
         name = component(r.body, p.CREATE_IN.size)
         directory = self.nodes.directory(r.node)
+        headroom.check_open(directory.fd, self.handles.count())
         os.umask(umask)
         # NONBLOCK: something that waits (a FIFO) may have taken the name at home just now
         wanted = flags & ~_NOT_AT_HOME | flags & os.O_EXCL | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -242,6 +243,7 @@ class Operations(NameOperations):
         if _to_be_bound(r, flags):
             mode &= ~ioctls.TO_BE_BOUND
         self.nodes.check_not_stale(node)
+        headroom.check_open(node.fd, self.handles.count())
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
         fd = self._sharing.open(node, path, mode)
@@ -429,6 +431,7 @@ class Operations(NameOperations):
         return self._opened_directory(r, node, os.O_RDONLY)
 
     def _opened_directory(self, r: Request, node: Node, mode: int) -> bytes:
+        headroom.check_open(node.fd, self.handles.count())
         fd = os.open(f"/proc/self/fd/{node.fd}", mode | os.O_DIRECTORY | os.O_CLOEXEC)
         node.handles, node.lacks_atime = node.handles + 1, True
         return p.OPEN_OUT.pack(self.handles.add(OpenDirectory(fd, r.node, node.key)), 0, 0)

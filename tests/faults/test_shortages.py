@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from tests.guests.build import Guests
 from tests.support.faults.helpers import kill
 from tests.support.faults.restarted import runs_again
 from tests.support.faults.shortages import Illness, full_run, no_descriptors, no_pids, own_disk, read_only, stalled
+from tests.support.lab.helpers import servant
 from tests.support.lab.memory_limits import memory_limit
 from tests.support.waiting import PATIENCE, some
 
@@ -166,3 +168,33 @@ def test_a_recovery_waits_for_a_permission(lab: LabUnderTest) -> None:
     assert said["outcome"] == "waits" and "/var/tmp/lent" in said["reason"], said
     lab.path(HOME, "/var/tmp/lent").chmod(0o644)
     lab.wait_for(lambda: lab.events(HOME, kind="move", pid=pid, was="stored", outcome="arrived"), "it runs again")
+
+
+LEAKER = """
+import resource, tempfile
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+os.chdir(directory := tempfile.mkdtemp())
+for name in ('read', 'written'):
+    open(name, 'w').close()
+held = [os.open('read', os.O_RDONLY), os.open('written', os.O_WRONLY)]
+def leak(flags):
+    try:
+        while True:
+            held.append(os.open('written' if flags else '.', flags))
+    except OSError as e:
+        return e.errno
+"""
+
+
+@pytest.mark.thorough
+def test_a_guest_that_leaks_descriptors_does_not_disturb_programs_at_home(lab: LabUnderTest) -> None:
+    """Home's kernel denies an open if the file server has no descriptor for its permission event."""
+    with servant(lab) as s:
+        s.move("n2")
+        s.do(LEAKER)
+        (server,) = lab.run(HOME, ["pgrep", "-nx", "mig-fileserver"], check=True).stdout.split()
+        lab.run(HOME, ["prlimit", "-p", server, "--nofile=2000:"], check=True)
+        assert s.ask("leak(os.O_WRONLY), leak(os.O_RDONLY)") == (errno.EMFILE, errno.EMFILE)
+        lab.run(HOME, ["sh", "-ec", 'cd "$0"; echo one > read; cat written', s.ask("directory")], check=True)
+        assert s.ask("os.read(held[0], 9), [os.close(fd) for fd in held] and open('read').read()") == (b"one\n", "one\n")
+        assert s.end() == 0
