@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import NamedTuple
 
+from mig.kernel import watch_quota
 from mig.kernel.inotify import IN_CLOSE_WRITE, IN_OPEN
 from mig.kernel.libc import oserror
 from mig.kernel.ready import readable
@@ -50,9 +51,7 @@ class ChangeWatcher:
 
     def __init__(self) -> None:
         flags = _FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID | _FAN_REPORT_DFID_NAME
-        self._fd = int(_libc.fanotify_init(flags, os.O_RDONLY))
-        if self._fd < 0:
-            oserror("fanotify_init")
+        self._fd = watch_quota.create("fanotify_init", flags, os.O_RDONLY)
 
     def add(self, path: str, mask: int, *, is_directory: bool) -> None:
         """Report the events ``mask`` of a file, or of a directory and its entries."""
@@ -107,8 +106,7 @@ class AccessRecorder:
     """Records the listings of ``directory``, also on a file system without handles. Needs root; raises ``OSError``."""
 
     def __init__(self, directory: str) -> None:
-        if (fd := int(_libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))) < 0:
-            oserror("fanotify_init")
+        fd = watch_quota.create("fanotify_init", _FAN_CLOEXEC | _FAN_NONBLOCK, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         self._fds = [fd]
         try:
             self._fds.append(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))  # a later lookup might wait for FUSE
@@ -152,9 +150,7 @@ class OpenWatcher:
     """Reports who opens these pipes, or closes them after writing. The constructor needs root and Linux 6.8, and raises ``OSError``."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self.fd = int(_libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID, os.O_RDONLY))
-        if self.fd < 0:
-            oserror("fanotify_init")
+        self.fd = watch_quota.create("fanotify_init", _FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID, os.O_RDONLY)
         for path in paths:
             if _libc.fanotify_mark(self.fd, _FAN_MARK_ADD, IN_OPEN | IN_CLOSE_WRITE, _AT_FDCWD, os.fsencode(path)) < 0:
                 self.close()

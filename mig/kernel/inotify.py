@@ -11,6 +11,7 @@ import termios
 from struct import Struct
 from typing import NamedTuple
 
+from mig.kernel import watch_quota
 from mig.kernel.libc import oserror
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
@@ -33,12 +34,10 @@ class Event(NamedTuple):
 
 
 class Watcher:
-    """An inotify instance for directories. Raises ``OSError`` (``EMFILE``) if root has too many instances."""
+    """An inotify instance for directories. Raises ``OSError`` (``EMFILE``) if there are too many instances."""
 
     def __init__(self) -> None:
-        self.fd = int(_libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
-        if self.fd < 0:
-            oserror("inotify_init1")
+        self.fd = watch_quota.create("inotify_init1", os.O_CLOEXEC | os.O_NONBLOCK)
 
     def add(self, path: str, mask: int = NAMES | IN_ATTRIB | IN_MODIFY | IN_MOVE_SELF | IN_ONLYDIR | IN_EXCL_UNLINK) -> int:
         """Watch a directory for changes of names, attributes and contents, and return the watch descriptor.

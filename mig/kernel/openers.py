@@ -19,7 +19,7 @@ import time
 from collections.abc import Collection
 from struct import Struct
 
-from mig.kernel import libc, map_files, process_scan, procfs
+from mig.kernel import libc, map_files, process_scan, procfs, watch_quota
 from mig.kernel.libc import oserror
 from mig.os_errors import suppress_unless_shortage
 from mig.records import record
@@ -185,9 +185,7 @@ class Openers:
         """``denies``: :meth:`deny` will be used."""
         flags = FAN_CLASS_PRE_CONTENT if denies else FAN_CLASS_CONTENT
         flags |= FAN_CLOEXEC | FAN_NONBLOCK | FAN_UNLIMITED_QUEUE | FAN_UNLIMITED_MARKS
-        self.fd = int(_libc.fanotify_init(flags, os.O_RDONLY | os.O_CLOEXEC | os.O_LARGEFILE))
-        if self.fd < 0:
-            oserror("fanotify_init")
+        self.fd = watch_quota.create("fanotify_init", flags, os.O_RDONLY | os.O_CLOEXEC | os.O_LARGEFILE)
 
     def watch(self, path: str, mask: int = FAN_OPEN_PERM | FAN_CLOSE) -> None:
         """Report every open and close of this file, or the events ``mask``, including our own."""
