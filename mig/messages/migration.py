@@ -116,6 +116,8 @@ class HomesNetwork(Mapped):
     """The routes through ``device`` in home's main table, which the cell only shows."""
     is_complete: bool = False
     """Whether that table has no other routes, and no other interface is up except loopback."""
+    sysctls: dict[str, int] = field(default_factory=dict)
+    """The settings of :mod:`mig.network.socket_defaults`; empty from an older home."""
 
 
 @record(frozen=True, kw_only=True)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from mig.kernel.netlink import ROUTE, Netlink, attribute, attributes, connection
 from mig.messages.migration import HomesNetwork
-from mig.network import interfaces, main_table
+from mig.network import interfaces, main_table, socket_defaults
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +126,7 @@ def of_home(uid: int) -> HomesNetwork:
         subnets={a.address: (a.length, a.broadcast, up[a.ifindex].name) for a in assigned if a.ifindex in up},
         main_routes=main_routes,
         is_complete=has_all_routes and list(up.values()) == [device],
+        sysctls=socket_defaults.read(),
     )
 
 

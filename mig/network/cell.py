@@ -21,7 +21,7 @@ from mig.kernel import netlink
 from mig.kernel.fullio import write_all
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.migration import HomesNetwork
-from mig.network import interfaces, loopback6, main_table, portset
+from mig.network import interfaces, loopback6, main_table, portset, socket_defaults
 from mig.network.interfaces import TUN
 from mig.network.nft import Table
 from mig.network.rules import CRIU
@@ -158,6 +158,7 @@ def _configure(home: HomesNetwork) -> int:
             interfaces.add_placeholder(*other)
         fcntl.ioctl(tun, _TUNSETOFFLOAD, _CHECKSUM | _TCP4 | _TCP6)
         _settings(home, device)
+        socket_defaults.write(home.sysctls)
         _ports(home)
         with contextlib.closing(Netlink(ROUTE)) as link:
             _apply(link, list(_tables(home, device)))
