@@ -200,6 +200,8 @@ class Freezer:
             self._risk_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
         elif any(e.key == self.targets[pid][fd] for e in self.facts.externals):
             return  # its channel carries what is unread
+        elif unix_queues.has_ancillary_data(s):
+            self._unsaved_state = f"a message with credentials or a timestamp at descriptor {fd} of process {procfs.inner(pid)}"
         elif kind := unix_queues.unsaved(s):
             self._risk_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
         if changed := options.of_unix(s):

@@ -15,6 +15,7 @@ from mig.network.sockets import unread
 
 _HAD_EMPTY = 0x6D696700
 """The SO_MARK of a socket whose queue has had an empty datagram. A unix socket makes no other use of its mark."""
+_SO_PASSPIDFD, _TIMESTAMPS = 76, (29, 35, 63, 64)
 _PEEK = socket.MSG_PEEK | socket.MSG_TRUNC | socket.MSG_DONTWAIT
 
 
@@ -34,6 +35,18 @@ def unsaved(s: socket.socket) -> str:
             s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _HAD_EMPTY if has_empty else 0)
     has_sender = s.type == socket.SOCK_DGRAM and any(is_named for _, is_named in queue)
     return "an empty datagram" if has_empty else "a datagram from a named socket" if has_sender else ""
+
+
+def has_ancillary_data(s: socket.socket) -> bool:
+    """Return whether ``s`` has unread data that comes with credentials or a timestamp, on which a dump fails."""
+    asked = (socket.SO_PASSCRED, _SO_PASSPIDFD, *(_TIMESTAMPS if s.type != socket.SOCK_STREAM else ()))
+    return not s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) and unread(s) > 0 and any(_is_set(s, option) for option in asked)
+
+
+def _is_set(s: socket.socket, option: int) -> bool:
+    with contextlib.suppress(OSError):  # an older kernel
+        return bool(s.getsockopt(socket.SOL_SOCKET, option))
+    return False
 
 
 def _has(s: socket.socket, event: int) -> bool:

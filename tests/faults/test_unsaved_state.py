@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 
 import pytest
 
@@ -24,7 +25,9 @@ a, b, c = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(3))
 d = tempfile.mkdtemp()
 [s.bind(f'{d}/{name}') for name, s in zip('abc', (a, b, c))]; a.connect(f'{d}/b'); c.sendto(b'from c', f'{d}/b')
 """
+CREDENTIALS = "a, b = socket.socketpair(); b.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1); a.send(b'me')"
 PASSING = {
+    "a message with credentials or a timestamp": (CREDENTIALS, "b.recv(9)", b"me"),
     "a datagram from a named socket": (NAMED, "os.path.basename(b.recvfrom(9)[1])", "c"),
     "an empty datagram": (DATAGRAMS, "[b.recv(9) for _ in range(3)]", [b"first", b"", b"last"]),
     "an incomplete datagram": (CORKED, "a.send(b'tail') and b.recv(99)", b"headtail"),
@@ -124,6 +127,16 @@ def test_a_unix_server_and_its_clients_see_each_others_user(lab: LabUnderTest) -
             lab.run(HOME, ["migrate", "--own-sockets", str(s.pid), to], check=True)
             s.do("accepted = server.accept()[0]; waiting = socket.socket(socket.AF_UNIX); waiting.connect(name)")
             assert s.ask("peer(accepted), peer(waiting)") == s.ask("((os.getpid(), os.geteuid(), os.getegid()),) * 2")
+
+
+def test_a_guest_has_homes_socket_defaults(own_lab: Callable[..., LabUnderTest]) -> None:
+    """systemd raises the length of a datagram queue from 10 to 512."""
+    lab = own_lab("--set", "auto=none", nodes=2)
+    settings = {"unix/max_dgram_qlen": 512, "core/somaxconn": 8192, "ipv4/tcp_keepalive_time": 60}
+    lab.run(HOME, ["sh", "-ec", "; ".join(f"echo {value} > /proc/sys/net/{name}" for name, value in settings.items())], check=True)
+    with servant(lab) as s:
+        s.move("n2")
+        assert s.ask(f"{{name: int(open('/proc/sys/net/' + name).read()) for name in {list(settings)}}}") == settings
 
 
 TYPIST = """
