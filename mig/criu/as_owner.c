@@ -4,6 +4,7 @@
  * 1. Root is nobody on NFS with root_squash, so a call on a file that is denied to root is repeated as the user.
  *
  * 2. Firewall rules by user and SO_REUSEPORT go by the credentials with which a socket was created, so a restore creates it as the user.
+ *    Only its owner may fchmod a unix socket.
  *
  * 3. SO_PEERCRED of a unix socket shows the effective IDs of the process that called socketpair, listen or connect.
  */
@@ -109,18 +110,20 @@ int linkat(int from, const char *old, int to, const char *new, int flags)
 	return OR_AS_OWNER(syscall(SYS_linkat, from, old, to, new, flags), link_unprivileged(from, old, to, new, flags));
 }
 
-int socket(int family, int type, int protocol)
-{
-	if (!getenv("MIG_OWNER") || getenv("MIG_FAKE") || (family != AF_INET && family != AF_INET6))
-		return (int)syscall(SYS_socket, family, type, protocol);
-	return become_owner() ? switch_back((int)syscall(SYS_socket, family, type, protocol)) : -1;
-}
-
 static pid_t criu_pid;
 
 __attribute__((constructor)) static void note_criu_pid(void)
 {
 	criu_pid = getpid();
+}
+
+int socket(int family, int type, int protocol)
+{
+	int is_guests = family == AF_INET || family == AF_INET6 || (family == AF_UNIX && getpid() != criu_pid);
+
+	if (!getenv("MIG_OWNER") || getenv("MIG_FAKE") || !is_guests)
+		return (int)syscall(SYS_socket, family, type, protocol);
+	return become_owner() ? switch_back((int)syscall(SYS_socket, family, type, protocol)) : -1;
 }
 
 /* a system call on a unix socket, by a process that is being restored with the owner's effective IDs; CRIU's own sockets stay root's */

@@ -332,6 +332,17 @@ def no_huge_pages(img_dir: str | os.PathLike[str]) -> None:
         _write(f"{parent}/pages-{head.pages_id}.img", b"")
 
 
+def zombie_above_127(img_dir: str) -> int:
+    """Return the PID of a zombie in the images that has exited with a status of 128 or more, or 0 if there is none."""
+    for path in of_kind(img_dir, "core"):
+        pid = int(os.path.basename(path)[len("core-") : -len(".img")])
+        if not os.path.exists(f"{img_dir}/ids-{pid}.img"):  # a zombie or a thread
+            (core,) = read_entries(path, layout.image("core").core_entry)[1]
+            if core.tc.exit_code >> 8 > 127:
+                return pid
+    return 0
+
+
 def exit_words(img_dir: str | os.PathLike[str], tids: Iterable[int]) -> list[tuple[int, int]]:
     """Return, for each thread, the addresses that the kernel writes at its exit: clear_child_tid and the robust list head (or 0)."""
     cls, out = layout.image("core").core_entry, []

@@ -19,6 +19,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "zombies.h"
+
 enum { PID_LIMIT = 1 << 22 };
 enum phase {
 	UNSEEN,
@@ -155,5 +157,7 @@ int kill(pid_t pid, int sig)
 
 	if (is_dump && t && t->phase != UNSEEN && (sig == SIGSTOP || sig == SIGTSTP))
 		return 0;
+	if (is_restore && pid == getpid())
+		prepare_zombie();
 	return syscall(SYS_kill, (long)pid, (long)sig);
 }

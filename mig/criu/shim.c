@@ -80,6 +80,7 @@
 
 #include "deleted_names.h"
 #include "fifos.h"
+#include "zombies.h"
 
 /* which source this was compiled from: mig.criu.layout compares, because an older shim hides nothing and says nothing */
 #ifndef MIG_SOURCE
@@ -650,7 +651,9 @@ int openat64(int dirfd, const char *name, int flags, ...)
 	errno = saved;
 	if (fake >= 0)
 		return fake;
-	return open_as_root_or_owner(dirfd, name, flags, mode);
+	int fd = open_as_root_or_owner(dirfd, name, flags, mode);
+	note_core_image(name, fd);
+	return fd;
 }
 
 /* the hidden ranges of one process, in order; kept for the next question, which is about the same process as a rule */

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from mig import timeouts, wire
 from mig.cpu.features import Abilities
+from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
@@ -55,11 +56,13 @@ MAX_FILES = 200_000
 _CONNECTIONS = 32
 """Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
-RESTORES = 7
+RESTORES = 8
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
 
 Versions that advertise no level are below all of these.
 """
+ZOMBIES = 8
+"""The lowest :data:`RESTORES` level that restores a zombie's exit status above 127 (``mig/criu/zombies.c``)."""
 PKEYS = 7
 """The lowest :data:`RESTORES` level that restores memory protection keys (:mod:`mig.criu.pkeys`)."""
 SANDBOXES = 6
@@ -172,6 +175,9 @@ class Destination:
         ``pages`` replaces the contents of some images. ``head`` has the other fields of :class:`mig.messages.migration.Images`.
         Raises :class:`PeerError` if the destination has reported an error and closed the connection, and otherwise ``OSError``.
         """
+        if self.restores < ZOMBIES and (pid := images.zombie_above_127(img_dir)):
+            why = f"{self.node.name} runs an older version, which would change the exit status of its child {pid}"
+            raise MoveFailed(why, hint="try again when it has waited for that child, or update that node")
         try:
             return await self._send_images(img_dir, pages or {}, head)
         except (BrokenPipeError, ConnectionResetError) as e:

@@ -271,3 +271,12 @@ def test_an_old_host_gets_no_process_with_a_protection_key(old):
     assert old.wait_for(lambda: old.output(HOME, pid), "it has asked for a key") == "1\n", "this test needs a CPU with protection keys"
     refused = old.run(HOME, ["migrate", str(pid), "n2"])
     assert refused.returncode == 3 and "cannot restore memory protection keys" in refused.stderr and old.alive(HOME, pid)
+
+
+def test_an_old_host_gets_no_zombie_whose_status_it_would_change(old):
+    install(old, ROOT, paths.libexec(), __version__, only=HOME)
+    code = "import os, time; os.waitid(os.P_PID, os.fork() or os._exit(128), os.WEXITED | os.WNOWAIT); print(flush=True); time.sleep(1000)"
+    pid = old.spawn(HOME, ["python3", "-Sc", code], 1000)
+    old.wait_for(lambda: old.output(HOME, pid), "its child has exited")
+    failed = old.run(HOME, ["migrate", str(pid), "n2"])
+    assert failed.returncode == 4 and "would change the exit status" in failed.stderr and old.alive(HOME, pid)

@@ -12,11 +12,11 @@ import time
 from .common import BEFORE, Stops, call, child, moves, prctl, refused, same, soon, status, syscall
 
 
-@moves("zombie children")
+@moves("zombie children, with their exit status and user")
 def zombies() -> Stops:
     while True:
         pids = []
-        for code in (0, 7):
+        for code in (0, 7, 128, 255):
             pid = os.fork()
             if not pid:
                 os._exit(code)
@@ -26,7 +26,9 @@ def zombies() -> Stops:
         for pid in (*pids, killed):
             soon(lambda p=pid: status("State", p).startswith("Z"))
         yield
-        same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, signal.SIGTERM])
+        users = {os.waitid(os.P_PID, p, os.WEXITED | os.WNOWAIT).si_uid for p in (*pids, killed)}
+        same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, 128 << 8, 255 << 8, signal.SIGTERM])
+        same(users, {os.getuid()})
 
 
 @moves("children that start and exit constantly, with children of their own")

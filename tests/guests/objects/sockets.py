@@ -48,6 +48,22 @@ def passed_descriptors() -> Stops:
         same(os.read(r, 99), b"through it")
 
 
+@moves("descriptors in flight behind other data on a stream, which a plain read of that data would discard")
+def descriptors_behind_data() -> Stops:
+    a, b = socket.socketpair()
+    pipe = os.pipe()
+    while True:
+        for fd in pipe:
+            a.send(b"head" * 3000), a.send(b"er")
+            socket.send_fds(a, [b"take"], [fd])
+        yield
+        for fd in pipe:
+            same(b.recv(12002), b"head" * 3000 + b"er")
+            data, fds, _, _ = socket.recv_fds(b, 99, 9)
+            same((data, [os.fstat(got).st_ino for got in fds]), (b"take", [os.fstat(fd).st_ino]))
+            os.close(fds[0])
+
+
 @moves("both ends of a pipe that exist only in flight; for other objects see [limits.md](limits.md)")
 def parked_descriptors() -> Stops:
     a, b = socket.socketpair()
@@ -200,7 +216,7 @@ def idle_socket() -> Stops:
     s = socket.socket(socket.AF_UNIX)
     while True:
         yield
-        same(s.getsockname(), "")
+        same((s.getsockname(), os.fstat(s.fileno()).st_uid), ("", os.geteuid()))
 
 
 @refused("netlink socket", "socket")
