@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from mig import timeouts, wire
 from mig.cpu.features import Abilities
-from mig.criu import images
+from mig.criu import images, inherited_areas
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
@@ -61,8 +61,8 @@ RESTORES = 8
 
 Versions that advertise no level are below all of these.
 """
-ZOMBIES = 8
-"""The lowest :data:`RESTORES` level that restores a zombie's exit status above 127 (``mig/criu/zombies.c``)."""
+CHILDREN = 8
+"""The lowest :data:`RESTORES` level with ``mig/criu/zombies.c`` and :mod:`mig.criu.inherited_areas`."""
 PKEYS = 7
 """The lowest :data:`RESTORES` level that restores memory protection keys (:mod:`mig.criu.pkeys`)."""
 SANDBOXES = 6
@@ -175,9 +175,8 @@ class Destination:
         ``pages`` replaces the contents of some images. ``head`` has the other fields of :class:`mig.messages.migration.Images`.
         Raises :class:`PeerError` if the destination has reported an error and closed the connection, and otherwise ``OSError``.
         """
-        if self.restores < ZOMBIES and (pid := images.zombie_above_127(img_dir)):
-            why = f"{self.node.name} runs an older version, which would change the exit status of its child {pid}"
-            raise MoveFailed(why, hint="try again when it has waited for that child, or update that node")
+        if self.restores < CHILDREN:
+            self._check_children(img_dir)
         try:
             return await self._send_images(img_dir, pages or {}, head)
         except (BrokenPipeError, ConnectionResetError) as e:
@@ -185,6 +184,13 @@ class Destination:
                 if self.sock is not None and (m := wire.recv(self.sock)).get("op") == Failed.op:
                     raise self._failure(m) from e
             raise
+
+    def _check_children(self, img_dir: str) -> None:
+        older = f"{self.node.name} runs an older version, which would"
+        if pid := images.zombie_above_127(img_dir):
+            raise MoveFailed(f"{older} change the exit status of its child {pid}", hint="try again, or update that node")
+        if pid := inherited_areas.with_other_offset(img_dir):
+            raise MoveFailed(f"{older} give its child {pid} the wrong part of a mapped file", hint="update that node, or take another")
 
     async def _send_images(self, img_dir: str, pages: Mapping[str, Contents], head: Mapping[str, Any]) -> int:
         assert self.sock is not None

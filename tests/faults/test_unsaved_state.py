@@ -156,3 +156,29 @@ def test_a_terminal_keeps_the_input_that_its_line_discipline_has_no_room_for(lab
             s.move(to)
         assert s.ask("[os.read(slave, 99) for _ in range(1200)]") == [b"line %d\n" % n for n in range(1200)]
         assert s.end() == 0
+
+
+WORKER = """
+import ctypes, os, signal, sys
+os.unlink(sys.executable)
+c = ctypes.CDLL(None)
+c.mmap.restype, c.mmap.argtypes = ctypes.c_long, [ctypes.c_long] * 6
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+open(name := sys.executable + '.data', 'wb').write(b'a' * 4096 + b'b' * 4096)
+pid, fd = os.fork(), os.open(name, os.O_RDONLY)
+at = c.mmap(1 << 32, 4096, 1, 0x12, fd, 0 if pid else 4096)
+os.close(fd), os.write(1, b'.'), signal.sigwait({signal.SIGUSR1})
+if pid:
+    os.kill(pid, signal.SIGUSR1), os.wait()
+os.write(1, ctypes.string_at(at, 1))
+"""
+
+
+def test_a_worker_of_a_deleted_program_keeps_its_part_of_a_file(lab: LabUnderTest) -> None:
+    pid = lab.spawn(HOME, ["sh", "-ec", 'cp /usr/bin/python3 /var/tmp/worker$$; exec /var/tmp/worker$$ -Sc "$0"', WORKER], 1000)
+    lab.wait_for(lambda: lab.output(HOME, pid) == "..", "both have mapped their parts")
+    for to in ("n2", "n3", "home"):
+        migrate(lab, pid, to)
+    lab.run(HOME, ["kill", "-USR1", str(pid)], check=True)
+    lab.wait_for(lambda: len(lab.output(HOME, pid)) >= 4, "both have read")
+    assert lab.output(HOME, pid) == "..ba"

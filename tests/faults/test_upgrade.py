@@ -273,10 +273,17 @@ def test_an_old_host_gets_no_process_with_a_protection_key(old):
     assert refused.returncode == 3 and "cannot restore memory protection keys" in refused.stderr and old.alive(HOME, pid)
 
 
-def test_an_old_host_gets_no_zombie_whose_status_it_would_change(old):
+ZOMBIE = "os.waitid(os.P_PID, os.fork() or os._exit(128), os.WEXITED | os.WNOWAIT); print('..', end='', flush=True)"
+PARTS = """
+c, offset, fd = ctypes.CDLL(None), 4096 * bool(os.fork()), os.open('/usr/bin/env', os.O_RDONLY)
+c.mmap(*map(ctypes.c_long, (1 << 32, 4096, 1, 0x12, fd, offset))), os.close(fd), os.write(1, b'.')
+"""
+
+
+def test_an_old_host_gets_no_tree_that_it_would_restore_wrongly(old):
     install(old, ROOT, paths.libexec(), __version__, only=HOME)
-    code = "import os, time; os.waitid(os.P_PID, os.fork() or os._exit(128), os.WEXITED | os.WNOWAIT); print(flush=True); time.sleep(1000)"
-    pid = old.spawn(HOME, ["python3", "-Sc", code], 1000)
-    old.wait_for(lambda: old.output(HOME, pid), "its child has exited")
-    failed = old.run(HOME, ["migrate", str(pid), "n2"])
-    assert failed.returncode == 4 and "would change the exit status" in failed.stderr and old.alive(HOME, pid)
+    for code, words in ((ZOMBIE, "change the exit status"), (PARTS, "the wrong part of a mapped file")):
+        pid = old.spawn(HOME, ["python3", "-Sc", f"import ctypes, os, time\n{code}\ntime.sleep(1000)"], 1000)
+        old.wait_for(lambda p=pid: old.output(HOME, p) == "..", "it is ready")
+        failed = old.run(HOME, ["migrate", str(pid), "n2"])
+        assert failed.returncode == 4 and words in failed.stderr and old.alive(HOME, pid)

@@ -18,7 +18,7 @@ from mig.cell.restore import shared_memory
 from mig.cell.restore.connections import Connections
 from mig.cell.restore.mapped_files import MappedFiles
 from mig.cell.restore.sandbox_entry import SandboxEntry
-from mig.criu import file_offsets, options, ttys, unix_ends, unlinked, warmup
+from mig.criu import file_offsets, inherited_areas, options, ttys, unix_ends, unlinked, warmup
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
@@ -85,6 +85,7 @@ def restore(
             descriptions += files
             files.clear()
     req = options.restore(spec.img_fd, lazy=message.lazy)
+    inherited_areas.separate(f"/proc/self/fd/{spec.img_fd}")
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()

@@ -350,6 +350,39 @@ def secret() -> Stops:
         same(ctypes.string_at(address, 1), b"\x04")
 
 
+@moves("parent and children that have mapped other parts of one file, or with another protection, at the same address")
+def same_address() -> Stops:
+    with open(name := f"{directory()}/parts", "wb") as f:
+        f.write(b"".join(bytes([n]) * (1 << 16) for n in range(3)))
+    requests, (answers, answer) = [os.pipe() for _ in range(3)], os.pipe()
+    at = area(3 << 16)
+    syscall(10, at + (2 << 16), 1 << 16, 0)  # mprotect, so that the second area is not merged with its neighbour
+
+    def take(part: int) -> None:
+        fd = os.open(name, os.O_RDONLY)
+        syscall(9, at, 1 << 16, READ, PRIVATE | 0x10, fd, part % 3 << 16)  # mmap with MAP_FIXED
+        os.close(fd)
+        syscall(10, at + (1 << 16), 1 << 16, READ | WRITE | EXEC * (part == 3))  # mprotect
+
+    def look() -> bytes:
+        return ctypes.string_at(at, 1) + seen(at + (1 << 16))[0].encode()
+
+    def work(part: int) -> None:
+        take(part)
+        os.write(answer, b"ready")
+        while os.read(requests[part - 1][0], 1):
+            os.write(answer, look())
+
+    take(0)
+    for part in (1, 2, 3):
+        child(lambda p=part: work(p))
+        os.read(answers, 5)
+    while True:
+        yield
+        got = [os.write(w, b"?") and os.read(answers, 5) for _, w in requests]
+        same([look(), *got], [b"\0rw-p", b"\1rw-p", b"\2rw-p", b"\0rwxp"])
+
+
 @moves("file that is mapped at two places")
 def mapped_twice() -> Stops:
     fd = os.memfd_create("twice")
