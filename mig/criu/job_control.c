@@ -83,6 +83,16 @@ static long get_stop_signal(pid_t tid, siginfo_t *info)
 	return result;
 }
 
+/* CRIU knows no stop by SIGTTIN or SIGTTOU. It asks again for the signal that it saves. */
+static long get_first_signal(pid_t tid, siginfo_t *info)
+{
+	long result = libc_ptrace(PTRACE_GETSIGINFO, tid, NULL, info);
+
+	if (!result && (info->si_signo == SIGTTIN || info->si_signo == SIGTTOU))
+		info->si_signo = SIGSTOP;
+	return result;
+}
+
 long ptrace(int request, pid_t tid, void *address, void *data)
 {
 	volatile struct tracee *t = find(tid);
@@ -93,6 +103,8 @@ long ptrace(int request, pid_t tid, void *address, void *data)
 	case PTRACE_GETSIGINFO:
 		if (t->phase == SKIPPED)
 			return get_stop_signal(tid, data);
+		if (t->phase == SEIZED)
+			return get_first_signal(tid, data);
 		break;
 	case PTRACE_SETSIGMASK:
 		t->phase = INFECTED;
@@ -158,6 +170,6 @@ int kill(pid_t pid, int sig)
 	if (is_dump && t && t->phase != UNSEEN && (sig == SIGSTOP || sig == SIGTSTP))
 		return 0;
 	if (is_restore && pid == getpid())
-		prepare_zombie();
+		sig = prepare_zombie(sig);
 	return syscall(SYS_kill, (long)pid, (long)sig);
 }

@@ -5,6 +5,7 @@
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/prctl.h>
@@ -13,7 +14,8 @@
 
 #include "zombies.h"
 
-enum { HEADER = 12, VARINT = 0, MACHINE = 1 << 3 | VARINT, TASK = 3 << 3 | 2, STATE = 1 << 3 | VARINT, EXIT_CODE = 2 << 3 | VARINT, DEAD = 2 };
+enum { HEADER = 12, DEAD = 2 };
+enum { MACHINE = 1 << 3, TASK = 3 << 3 | 2, STATE = 1 << 3, EXIT_CODE = 2 << 3 }; /* protobuf tags */
 
 /* CRIU opens a process's core image just before it creates the process, which inherits this */
 static struct { int pid, status; } zombie;
@@ -33,11 +35,11 @@ void note_core_image(const char *name, int fd)
 		zombie.status |= (core.varint[i] & 0x7f) << 7 * i;
 }
 
-void prepare_zombie(void)
+static void become_owner(void)
 {
 	char *owner = getenv("MIG_OWNER");
 
-	if (zombie.pid != getpid() || !owner)
+	if (!owner)
 		return;
 	long uid = strtol(owner, &owner, 10), gid = strtol(owner, &owner, 10);
 	syscall(SYS_setresgid, gid, gid, gid);
@@ -45,10 +47,18 @@ void prepare_zombie(void)
 	prctl(PR_SET_DUMPABLE, 0); /* that has set it to fs.suid_dumpable */
 }
 
+int prepare_zombie(int sig)
+{
+	if (zombie.pid != getpid() || !(zombie.status & 0x7f))
+		return sig;
+	become_owner();
+	return (zombie.status & 0x7f) == SIGRTMAX ? SIGRTMAX : sig; /* CRIU takes it for harmless, and uses SIGABRT */
+}
+
 void exit(int code)
 {
 	if (zombie.pid == getpid() && code == (zombie.status >> 8 & 0x7f)) {
-		prepare_zombie();
+		become_owner();
 		_exit(zombie.status >> 8 & 0xff);
 	}
 	((void (*)(int))dlsym(RTLD_NEXT, "exit"))(code);

@@ -22,13 +22,22 @@ def zombies() -> Stops:
                 os._exit(code)
             pids.append(pid)
         killed = child(lambda: None)
-        os.kill(killed, signal.SIGTERM)
+        os.kill(killed, signal.SIGRTMAX)
         for pid in (*pids, killed):
             soon(lambda p=pid: status("State", p).startswith("Z"))
         yield
         users = {os.waitid(os.P_PID, p, os.WEXITED | os.WNOWAIT).si_uid for p in (*pids, killed)}
-        same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, 128 << 8, 255 << 8, signal.SIGTERM])
+        same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, 128 << 8, 255 << 8, signal.SIGRTMAX])
         same(users, {os.getuid()})
+
+
+@moves("child that was stopped by SIGTTIN, as a background job is that reads from its terminal")
+def stopped_reader() -> Stops:
+    pid = child(lambda: (os.setpgid(0, 0), signal.signal(signal.SIGTTIN, signal.SIG_DFL), signal.raise_signal(signal.SIGTTIN)))
+    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
+    while True:
+        yield
+        same(os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT).si_status, signal.SIGTTIN)
 
 
 @moves("children that start and exit constantly, with children of their own")
