@@ -78,6 +78,14 @@ def of_kind(img_dir: str | os.PathLike[str], kind: str) -> list[str]:
     return [f"{directory}/{n}" for n in os.listdir(directory) if n.startswith(head) and n.endswith(".img") and n[len(head) : -4].isdigit()]
 
 
+def descriptors(img: Path, pid: int) -> dict[int, int]:
+    """Return CRIU's ID of each open file of a process, by descriptor. A zombie has none."""
+    if not (ids := img / f"ids-{pid}.img").exists():
+        return {}
+    (table,) = read_entries(ids, layout.image("core").task_kobj_ids_entry)[1]
+    return {e.fd: e.id for e in read_entries(img / f"fdinfo-{table.files_id}.img", layout.image("fdinfo").fdinfo_entry)[1]}
+
+
 def held_files(img_dir: str | os.PathLike[str]) -> set[int]:
     """Return CRIU's IDs of all files for which some process has a descriptor."""
     cls, held, seen = layout.image("fdinfo").fdinfo_entry, set[int](), set[bytes]()

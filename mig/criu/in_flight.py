@@ -43,13 +43,8 @@ def reasons(img_dir: str | os.PathLike[str], externals: Collection[str]) -> list
 
 def _holders(img: Path) -> dict[int, str]:
     """Return a descriptor and process that has each open file, in words, by CRIU's ID of that file."""
-    holders = {}
-    for process in images.read_entries(img / "pstree.img", layout.image("pstree").pstree_entry)[1]:
-        if (ids := img / f"ids-{process.pid}.img").exists():  # a zombie has none
-            (table,) = images.read_entries(ids, layout.image("core").task_kobj_ids_entry)[1]
-            for e in images.read_entries(img / f"fdinfo-{table.files_id}.img", layout.image("fdinfo").fdinfo_entry)[1]:
-                holders[e.id] = f"descriptor {e.fd} of process {process.pid}"
-    return holders
+    tree = images.read_entries(img / "pstree.img", layout.image("pstree").pstree_entry)[1]
+    return {file: f"descriptor {fd} of process {e.pid}" for e in tree for fd, file in images.descriptors(img, e.pid).items()}
 
 
 def _queued(path: Path) -> Iterator[tuple[int, int]]:

@@ -29,6 +29,7 @@ from mig.criu import (
     pipe_data,
     process_attrs,
     record_locks,
+    shared_epolls,
     unix_ends,
     unlinked,
     vdso,
@@ -300,6 +301,8 @@ class SourceBase(Freezer):
             self.dest.check_protection_keys()
         if reasons := in_flight.reasons(self.img, {e.key for e in self.facts.externals}):
             raise Changed("it has descriptors in flight", reasons=reasons, hint="try again when they have been received, or run it at home")
+        if len(self.targets) > 1 and (reasons := shared_epolls.reasons(self.img)):
+            raise MoveFailed("its epoll entries cannot be restored", reasons=reasons, hint="try again when that process has exited")
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 

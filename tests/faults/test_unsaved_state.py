@@ -182,3 +182,27 @@ def test_a_worker_of_a_deleted_program_keeps_its_part_of_a_file(lab: LabUnderTes
     lab.run(HOME, ["kill", "-USR1", str(pid)], check=True)
     lab.wait_for(lambda: len(lab.output(HOME, pid)) >= 4, "both have read")
     assert lab.output(HOME, pid) == "..ba"
+
+
+WRAPPED = """
+import select
+epoll, (r, w), (ready, done) = select.epoll(), os.pipe(), os.pipe()
+epoll.register(r, select.EPOLLIN)
+if not (child := os.fork()):
+    os.dup2(os.pipe()[0], r), os.write(done, b'.'), time.sleep(1000)
+os.read(ready, 1)
+"""
+
+
+def test_an_epoll_is_not_restored_with_the_descriptors_of_a_child(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    lab.run(HOME, ["sh", "-c", "echo 9000 > /proc/sys/kernel/ns_last_pid"], check=True)
+    with servant(lab) as s:
+        lab.run(HOME, ["sh", "-c", "echo 5000 > /proc/sys/kernel/ns_last_pid"], check=True)
+        s.do(WRAPPED)
+        assert s.ask("child") < s.pid
+        moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
+        assert moved.returncode == 4 and "shares an epoll descriptor" in moved.stderr, moved
+        s.do("os.kill(child, 9), os.waitpid(child, 0)")
+        s.move("n2")
+        assert s.ask("os.write(w, b'x') and epoll.poll(0) == [(r, select.EPOLLIN)]")
