@@ -78,6 +78,8 @@ class NamedPipes:
             if (saved := brought.get(pipe_data.pipe_id(key))) is not None:
                 self._held[key] = _Pipe(self._open(others[key], os.O_RDONLY if saved.awaits_writer else os.O_RDWR), saved.awaits_writer)
         for key, p in self._held.items():
+            if not os.fstat(p.fd).st_nlink:
+                continue  # CRIU makes a new pipe for a deleted one, and fills that
             if (saved := brought.get(pipe_data.pipe_id(key))) is not None and not (saved.awaits_writer and self._await_writer(p)):
                 self._fill(p, saved)
                 filled.add(pipe_data.pipe_id(key))

@@ -253,6 +253,17 @@ def fifo() -> Stops:
         same(os.read(fd, 99), b"unread")
 
 
+@moves("deleted named pipe with unread data, as shell scripts use it for a semaphore")
+def deleted_fifo() -> Stops:
+    os.mkfifo(name := f"{directory()}/tokens")
+    both, reader = os.open(name, os.O_RDWR), os.open(name, os.O_RDONLY | os.O_NONBLOCK)
+    os.unlink(name)
+    while True:
+        os.write(both, b"tokens")
+        yield
+        same(os.read(reader, 99), b"tokens")
+
+
 @moves("named file in shared memory (/dev/shm)")
 def shared_memory_file() -> Stops:
     path = f"/dev/shm/object-{os.getpid()}"
