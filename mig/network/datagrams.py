@@ -61,12 +61,26 @@ def put(s: socket.socket, datagrams: Sequence[Datagram], pid: int) -> None:
                 raw[family].setsockopt(socket.SOL_SOCKET, socket.SO_MARK, CRIU)
             to = host if host not in ("0.0.0.0", "::") else _reached_by(family, sender[0])
             before = Memory.of(s).unread
-            raw[family].sendto(_packet(family, sender, (to, port), data), (to, 0))
-            deadline = time.monotonic() + timeouts.BETWEEN()
-            while not shared and Memory.of(s).unread == before:
-                if time.monotonic() > deadline:
-                    raise OSError(errno.ETIMEDOUT, f"an unread datagram from {sender[0]} did not reach UDP port {port} again")
-                time.sleep(_POLL_S)
+            with _accepting(s, name):
+                raw[family].sendto(_packet(family, sender, (to, port), data), (to, 0))
+                deadline = time.monotonic() + timeouts.BETWEEN()
+                while not shared and Memory.of(s).unread == before:
+                    if time.monotonic() > deadline:
+                        raise OSError(errno.ETIMEDOUT, f"an unread datagram from {sender[0]} did not reach UDP port {port} again")
+                    time.sleep(_POLL_S)
+
+
+@contextlib.contextmanager
+def _accepting(s: socket.socket, sender: tuple[str, int]) -> Iterator[None]:
+    """Connect ``s`` to ``sender`` for a moment if it has another peer. The datagram came before the program's ``connect``."""
+    with contextlib.ExitStack() as stack:
+        peer = None
+        with contextlib.suppress(OSError):  # it is not connected
+            peer = s.getpeername()
+        if peer is not None and peer[:2] != tuple(sender):
+            s.connect(tuple(sender))
+            stack.callback(s.connect, peer)
+        yield
 
 
 def send_again(sender: tuple[str, int], to: tuple[str, int], data: bytes) -> None:

@@ -255,6 +255,18 @@ def unread_datagrams() -> Stops:
                 same((data, who), (b"%d" % i * 100, (LOOPBACK, where)))
 
 
+@moves("unread datagram from another sender than the one to which the socket was then connected")
+def connected_later() -> Stops:
+    while True:
+        with socket.socket(type=socket.SOCK_DGRAM) as ours, socket.socket(type=socket.SOCK_DGRAM) as early:
+            ours.bind(("127.0.0.1", 0))
+            early.sendto(b"early", ours.getsockname())
+            ours.recv(9, socket.MSG_PEEK)
+            ours.connect(("127.0.0.1", 9))
+            yield
+            same((ours.recvfrom(9), ours.getpeername()), ((b"early", ("127.0.0.1", early.getsockname()[1])), ("127.0.0.1", 9)))
+
+
 @moves("unread datagrams from both families in one socket, empty ones too")
 def unread_of_both_families() -> Stops:
     s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
