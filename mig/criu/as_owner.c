@@ -56,6 +56,17 @@ static int switch_back(int result)
 	return result;
 }
 
+/* for a process that is about to exit */
+__attribute__((visibility("hidden"))) void become_owner_for_good(void)
+{
+	if (!become_owner())
+		return;
+	long uid = syscall(SYS_setfsuid, -1), gid = syscall(SYS_setfsgid, -1);
+	syscall(SYS_setresgid, gid, gid, gid);
+	syscall(SYS_setresuid, uid, uid, uid);
+	prctl(PR_SET_DUMPABLE, 0); /* that has set it to fs.suid_dumpable */
+}
+
 /* EPERM is the answer to a chown, chmod or utimes by somebody who is not the file's owner */
 #define OR_AS_OWNER(call, again) \
 	({ int ret = (int)(call); ret < 0 && (errno == EACCES || errno == EPERM) && become_owner() ? switch_back((int)(again)) : ret; })

@@ -8,11 +8,11 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <sys/prctl.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include "zombies.h"
+
+void become_owner_for_good(void); /* as_owner.c */
 
 enum { HEADER = 12, DEAD = 2 };
 enum { MACHINE = 1 << 3, TASK = 3 << 3 | 2, STATE = 1 << 3, EXIT_CODE = 2 << 3 }; /* protobuf tags */
@@ -35,30 +35,18 @@ void note_core_image(const char *name, int fd)
 		zombie.status |= (core.varint[i] & 0x7f) << 7 * i;
 }
 
-static void become_owner(void)
-{
-	char *owner = getenv("MIG_OWNER");
-
-	if (!owner)
-		return;
-	long uid = strtol(owner, &owner, 10), gid = strtol(owner, &owner, 10);
-	syscall(SYS_setresgid, gid, gid, gid);
-	syscall(SYS_setresuid, uid, uid, uid);
-	prctl(PR_SET_DUMPABLE, 0); /* that has set it to fs.suid_dumpable */
-}
-
 int prepare_zombie(int sig)
 {
 	if (zombie.pid != getpid() || !(zombie.status & 0x7f))
 		return sig;
-	become_owner();
+	become_owner_for_good();
 	return (zombie.status & 0x7f) == SIGRTMAX ? SIGRTMAX : sig; /* CRIU takes it for harmless, and uses SIGABRT */
 }
 
 void exit(int code)
 {
 	if (zombie.pid == getpid() && code == (zombie.status >> 8 & 0x7f)) {
-		become_owner();
+		become_owner_for_good();
 		_exit(zombie.status >> 8 & 0xff);
 	}
 	((void (*)(int))dlsym(RTLD_NEXT, "exit"))(code);

@@ -14,6 +14,7 @@ from .common import BEFORE, Stops, call, child, moves, prctl, refused, same, soo
 
 @moves("zombie children, with their exit status and user")
 def zombies() -> Stops:
+    kept = os.fork() or os._exit(0)
     while True:
         pids = []
         for code in (0, 7, 128, 255):
@@ -28,7 +29,9 @@ def zombies() -> Stops:
         yield
         users = {os.waitid(os.P_PID, p, os.WEXITED | os.WNOWAIT).si_uid for p in (*pids, killed)}
         same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, 128 << 8, 255 << 8, signal.SIGRTMAX])
-        same(users, {os.getuid()})
+        same((users, status("Uid", kept)), ({os.getuid()}, status("Uid")))
+        if os.getuid():  # or the next move would find a tree with several users
+            same(status("Groups", kept), status("Groups"))
 
 
 @moves("child that was stopped by SIGTTIN, as a background job is that reads from its terminal")
