@@ -150,6 +150,7 @@ class DeputyHandle:
             return
         self._originals = Originals(tree)
         if source.held_members() & set(descendants):
+            await asyncio.to_thread(held_memory.cancel_death_signals, source)
             self._members = held_memory.HeldMembers(descendants)
             await asyncio.to_thread(self._originals.block_signals)
             await self.collect_child_signals()

@@ -351,6 +351,12 @@ def zombie_above_127(img_dir: str) -> int:
     return 0
 
 
+def has_death_signal(img_dir: str, tid: int) -> bool:
+    """Return whether the images have this thread, and it has asked for a signal at its parent's exit."""
+    path = Path(img_dir, f"core-{tid}.img")
+    return path.exists() and bool(read_entries(path, layout.image("core").core_entry)[1][0].thread_core.pdeath_sig)
+
+
 def exit_words(img_dir: str | os.PathLike[str], tids: Iterable[int]) -> list[tuple[int, int]]:
     """Return, for each thread, the addresses that the kernel writes at its exit: clear_child_tid and the robust list head (or 0)."""
     cls, out = layout.image("core").core_entry, []

@@ -206,3 +206,24 @@ def test_an_epoll_is_not_restored_with_the_descriptors_of_a_child(own_lab: Calla
         s.do("os.kill(child, 9), os.waitpid(child, 0)")
         s.move("n2")
         assert s.ask("os.write(w, b'x') and epoll.poll(0) == [(r, select.EPOLLIN)]")
+
+
+LAUNCHER = """
+import threading
+(ready, done), children, memory = os.pipe(), [], bytearray(b'x') * (256 << 20)
+def launch():
+    if not (pid := os.fork()):
+        ctypes.CDLL(None).prctl(1, 9), os.write(done, b'.'), time.sleep(1000)  # PR_SET_PDEATHSIG
+    children.append(pid), time.sleep(1000)
+threading.Thread(target=launch, daemon=True).start()
+os.read(ready, 1)
+"""
+
+
+def test_a_child_of_another_thread_gets_no_death_signal_when_its_parent_leaves_home(lab: LabUnderTest) -> None:
+    """The exec that makes the original a deputy ends its other threads, while the child's original still has memory to send."""
+    with servant(lab) as s:
+        s.do(LAUNCHER)
+        assert migrate(lab, s.pid, "n2", mode="post-copy")["mode"] == "post-copy"
+        s.move("n3")
+        assert s.ask("os.waitpid(children[0], os.WNOHANG)") == (0, 0)

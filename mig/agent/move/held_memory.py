@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING
 
 from mig import timeouts
 from mig.criu import images
-from mig.kernel import cgroup, pidfd, procfs, robust
+from mig.deputy.remote_syscalls import injecting
+from mig.kernel import cgroup, libc, pidfd, procfs, robust
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.ptrace import TraceeDied
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.model import ProcessId
 from mig.tasks import wait_for
@@ -47,6 +49,17 @@ async def keep_exit_writes(source: HomeSource) -> None:
                 pages.setdefault(page, memory.read(0, page, PAGE))
     if pages:
         await memory.save(0, pages)
+
+
+def cancel_death_signals(source: HomeSource) -> None:
+    """Cancel ``PR_SET_PDEATHSIG`` in the originals of the children of all threads but the main one. Blocks, and raises ``OSError``.
+
+    The exec of the deputy ends those threads. The signal would kill a child whose memory is still to be sent, or be forwarded to its copy.
+    """
+    for child in set(procfs.children(source.pid)).difference(procfs.children(source.pid, has_threads=False)):
+        if images.has_death_signal(source.img, child):
+            with contextlib.suppress(ProcessLookupError, TraceeDied), injecting(child) as (thread, _):
+                thread.syscall("prctl", libc.PR_SET_PDEATHSIG, 0)
 
 
 class HeldMembers:
