@@ -37,11 +37,11 @@ def from_cell(img_dir: str | os.PathLike[str]) -> None:
 def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original]) -> dict[str, int]:
     """Open those ``originals`` that the images contain as ghost files. The caller closes the descriptors. Raises ``OSError``."""
     img, by_ino, found = Path(img_dir), {hashed(o.ino): o for o in originals}, dict[str, int]()
-    if by_ino and (ghosts := _ghosts(img)):
+    if by_ino and (numbers := ghosts(img)):
         for e in images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]:
-            if e.id not in ghosts or (key := f"{ORIGINAL}{ghosts[e.id]}") in found:
+            if e.id not in numbers or (key := f"{ORIGINAL}{numbers[e.id]}") in found:
                 continue
-            o = by_ino.get(hashed(_inode(img / layout.DELETED.format(ghosts[e.id]))))
+            o = by_ino.get(hashed(header(img / layout.DELETED.format(numbers[e.id])).ino))
             # a file of the cell's tmpfs may have the same number, and a semaphore has had two names
             if o is not None and len({_stem(o.path), _stem(images.name_of(e.reg.name))}) == 1:
                 found[key] = os.open(o.link, (os.O_RDWR if o.writes else os.O_RDONLY) | os.O_CLOEXEC)
@@ -51,7 +51,7 @@ def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original
 def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list[int]:
     """Patch the images so that our CRIU child uses ``fd`` instead of ghost ``key``. Return descriptors to keep open until it has."""
     img, number, opened = Path(img_dir), int(key.removeprefix(ORIGINAL)), []
-    ids = {file for file, ghost in _ghosts(img).items() if ghost == number}
+    ids = {file for file, ghost in ghosts(img).items() if ghost == number}
     magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
     held = images.held_files(img)
     for reg in [e.reg for e in files if e.id in ids]:
@@ -77,17 +77,18 @@ def _stem(path: str) -> str:
     return SHM + "sem." if path.startswith(SHM + "sem.") else path
 
 
-def _inode(ghost: Path) -> int:
+def header(ghost: Path) -> Any:
+    """Return the entry at the start of a ghost image, which has the file's attributes."""
     with ghost.open("rb") as f:
         (size,) = struct.unpack("<8xI", f.read(12))
-        return int(layout.image("ghost_file").ghost_file_entry.FromString(f.read(size)).ino)
+        return layout.image("ghost_file").ghost_file_entry.FromString(f.read(size))
 
 
 def _remaps(img: Path) -> tuple[bytes, list[Any]]:
     return images.read_entries(img / "remap-fpath.img", layout.image("remap_file_path").remap_file_path_entry)
 
 
-def _ghosts(img: Path) -> dict[int, int]:
+def ghosts(img: Path) -> dict[int, int]:
     """Return the ghost image number of each unlinked file, by CRIU's file ID."""
     if not (img / "remap-fpath.img").exists():
         return {}
@@ -95,10 +96,10 @@ def _ghosts(img: Path) -> dict[int, int]:
 
 
 def _rename(img: Path, old: str, new: str) -> None:
-    if not (ghosts := _ghosts(img)):
+    if not (numbers := ghosts(img)):
         return
     magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
-    found = [e.reg for e in files if e.id in ghosts and images.name_of(e.reg.name).startswith(old)]
+    found = [e.reg for e in files if e.id in numbers and images.name_of(e.reg.name).startswith(old)]
     for reg in found:
         # protobuf refuses to set a name that is not UTF-8, and nothing can look this one up any more
         reg.name = new + os.fsencode(reg.name).decode(errors="replace").removeprefix(old)

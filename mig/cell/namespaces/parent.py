@@ -14,7 +14,7 @@ from mig import wire
 from mig.cell.namespaces.mounts import FILES, TOOLBOX
 from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
-from mig.cell.restore import shared_memory
+from mig.cell.restore import deleted_directories, shared_memory
 from mig.cell.restore.connections import Connections
 from mig.cell.restore.mapped_files import MappedFiles
 from mig.cell.restore.sandbox_entry import SandboxEntry
@@ -86,6 +86,8 @@ def restore(
             files.clear()
     req = options.restore(spec.img_fd, lazy=message.lazy)
     inherited_areas.separate(f"/proc/self/fd/{spec.img_fd}")
+    view = sandbox.view if sandbox is not None else None
+    deleted_directories.rename(f"/proc/self/fd/{spec.img_fd}", "" if view is None else f"/proc/self/fd/{view.root}")
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()

@@ -193,6 +193,19 @@ def working_directory() -> Stops:
         same(os.readlink(f"/proc/{pid}/cwd").endswith(" (deleted)"), True)
 
 
+@moves("deleted directories whose name has been taken again, or whose parent is gone too")
+def deleted_directories() -> Stops:
+    top = directory()
+    os.mkdir(f"{top}/build"), os.makedirs(f"{top}/gone/below")
+    old = [os.open(f"{top}/{name}", os.O_RDONLY) for name in ("build", "gone/below")]
+    for name in ("build", "gone/below", "gone"):
+        os.rmdir(f"{top}/{name}")
+    os.mkdir(f"{top}/build")
+    while True:
+        yield
+        same((os.listdir(top), [os.fstat(fd).st_nlink for fd in old]), (["build"], [0, 0]))
+
+
 @refused("working directory in /proc of a process that has exited", "working-directory")
 def directory_of_ended() -> Stops:
     pid = child(lambda: None)
