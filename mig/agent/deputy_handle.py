@@ -17,7 +17,7 @@ from mig.agent.children import spawn
 from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.move import held_memory
-from mig.deputy import link, release_locks
+from mig.deputy import link, pending_signals, release_locks
 from mig.deputy.convert import Deputy, DeputyError
 from mig.deputy.helper import Helper
 from mig.deputy.starvation import Starvation
@@ -152,7 +152,7 @@ class DeputyHandle:
         if source.held_members() & set(descendants):
             await asyncio.to_thread(held_memory.cancel_death_signals, source)
             self._members = held_memory.HeldMembers(descendants)
-            await asyncio.to_thread(self._originals.block_signals)
+            await asyncio.to_thread(pending_signals.block_all, descendants)
             await self.collect_child_signals()
         else:
             await self._collect_last_signals()

@@ -465,6 +465,8 @@ class HostSource(SourceBase):
     async def settled(self, outcome: Outcome) -> None:
         """Conclude the move. If the guest has arrived, keep the frozen original from affecting its locks and connections."""
         if outcome is Outcome.ARRIVED:
+            if self.carrier.mode != "full":
+                await self.block_signals()
             await robust_locks.disown(self.group.procs(), self.carrier)
             for loss in reuseport.lost_programs(self.inet):
                 await self.keeper.tell_agent(home.Notice(kind="network", text=loss, prints=True))

@@ -18,7 +18,7 @@ from mig.deputy import link
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv, process_vm_writev
-from mig.kernel.ptrace import ALL_SIGNALS, STOP_SIGNALS, InjectedError, Tracee, stopped
+from mig.kernel.ptrace import ALL_SIGNALS, STOP_SIGNALS, InjectedError, Tracee, TraceeDied, stopped
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +33,15 @@ _CONT, _STOPS = 1 << (signal.SIGCONT - 1), sum(1 << (sig - 1) for sig in STOP_SI
 def pack(s: link.Signal) -> bytes:
     """Return the ``siginfo_t`` of a signal."""
     return _SIGINFO.pack(s.sig, s.error, s.code, s.pid, s.uid, s.value)
+
+
+def block_all(pids: Iterable[int]) -> None:
+    """Block all signals in frozen originals whose memory is still to be sent. The freezer lets fatal ones through, also of their timers."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            for tid in procfs.threads(pid):
+                with contextlib.suppress(OSError, TraceeDied), stopped(tid) as thread:  # a zombie cannot be traced
+                    thread.setsigmask(ALL_SIGNALS)
 
 
 def take(pid: int, masks: Iterable[int]) -> list[link.Signal]:

@@ -13,7 +13,7 @@ from mig import losses, timeouts
 from mig.cpu import compatibility, frames, programs
 from mig.cpu.features import Abilities
 from mig.criu import timers, vdso
-from mig.deputy import restart_syscalls, short_writes
+from mig.deputy import pending_signals, restart_syscalls, short_writes
 from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
@@ -232,6 +232,10 @@ class Freezer:
             if all(p in members or procfs.state(p) in (None, "Z", "X") for p in self.members()):
                 return
             time.sleep(POLL)
+
+    async def block_signals(self) -> None:
+        """After the commit, keep signals from killing the originals."""
+        await asyncio.to_thread(pending_signals.block_all, self.group.procs())
 
     def thaw(self, *, stays_frozen: bool = False) -> None:
         """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.faults.conftest import HOME
+from tests.faults.conftest import HOME, Faults
 from tests.support.lab.helpers import migrate, servant
 
 pytestmark = pytest.mark.thorough
@@ -227,3 +227,19 @@ def test_a_child_of_another_thread_gets_no_death_signal_when_its_parent_leaves_h
         assert migrate(lab, s.pid, "n2", mode="post-copy")["mode"] == "post-copy"
         s.move("n3")
         assert s.ask("os.waitpid(children[0], os.WNOHANG)") == (0, 0)
+
+
+def test_a_timer_of_the_original_does_not_end_the_transfer_of_memory(lab: LabUnderTest, faults: Faults) -> None:
+    """The original's alarm is still armed when the copy cancels it, and its default action is not stopped by the freezer."""
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import signal; memory = bytearray(os.urandom(1 << 20)) * 64")
+        (original,) = lab.run("n2", ["pgrep", "-nu", "1000", "python"], check=True).stdout.split()
+        faults.set("n3", "mid_postcopy", "hang")
+        assert migrate(lab, s.pid, "n3", mode="post-copy")["mode"] == "post-copy"
+        faults.wait("n3", "mid_postcopy")
+        lab.wait_for(lambda: "SigBlk:\tffff" in lab.run("n2", ["cat", f"/proc/{original}/status"]).stdout, "the move is concluded")
+        lab.run("n2", ["kill", "-ALRM", original], check=True)
+        faults.clear("n3", "mid_postcopy")
+        assert s.ask("memory[: 1 << 20] * 64 == memory")
+        assert s.end() == 0

@@ -6,7 +6,6 @@ stay pending until they are taken from there by ptrace.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import signal
 import threading
@@ -17,7 +16,7 @@ from mig import losses
 from mig.agent.deputy_link import as_sent
 from mig.deputy import pending_signals
 from mig.kernel import procfs
-from mig.kernel.ptrace import ALL_SIGNALS, TraceeDied, stopped
+from mig.kernel.ptrace import TraceeDied
 from mig.messages.children import ChildSignal
 
 log = logging.getLogger(__name__)
@@ -38,14 +37,6 @@ class Originals:
     def pids(self) -> list[int]:
         """The descendants."""
         return self._tree[1:]
-
-    def block_signals(self) -> None:
-        """Block all signals in all of their threads."""
-        for pid in self._tree[1:]:
-            with contextlib.suppress(ProcessLookupError):
-                for tid in procfs.threads(pid):
-                    with contextlib.suppress(OSError, TraceeDied), stopped(tid) as thread:  # a zombie cannot be traced
-                        thread.setsigmask(ALL_SIGNALS)
 
     def collect(self) -> list[ChildSignal]:
         """Return the signals that processes have sent to them since the previous call, those for parents first."""

@@ -208,6 +208,8 @@ class SplitSource(HostSource):
     async def _replace(self) -> None:
         late = DescendantSignals(self.pid, self._dumped_pids)
         try:
+            if self.carrier.mode != "full":
+                await self.block_signals()
             await reach(Fault.BEFORE_REPLACED)
             await robust_locks.disown(self.group.procs(), self.carrier)
             await self.carrier.serve()
