@@ -22,6 +22,7 @@ from mig.criu import file_offsets, inherited_areas, options, ttys, unix_ends, un
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
+from mig.kernel import as_owner
 from mig.kernel.ready import readable
 from mig.kernel.seqpacket import skip_reset
 from mig.messages.cell import Barrier, Connect, Connected, Done, Failed, Foreground, Go, Open, Opened, Restore, Restored, Share
@@ -86,8 +87,8 @@ def restore(
             files.clear()
     req = options.restore(spec.img_fd, lazy=message.lazy)
     inherited_areas.separate(f"/proc/self/fd/{spec.img_fd}")
-    view = sandbox.view if sandbox is not None else None
-    deleted_directories.rename(f"/proc/self/fd/{spec.img_fd}", "" if view is None else f"/proc/self/fd/{view.root}")
+    root = "" if sandbox is None or sandbox.view is None else f"/proc/self/fd/{sandbox.view.root}"
+    deleted_directories.rename(f"/proc/self/fd/{spec.img_fd}", root, as_owner.of(spec.facts))
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()
