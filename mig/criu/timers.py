@@ -10,15 +10,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
-import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from mig.kernel import clocks, libc, procfs
+from mig.kernel import clocks, libc, pidfd, procfs
 
 _TARGET = "anon_inode:[timerfd]"
 _ABSTIME, _CANCEL_ON_SET = 1, 2
@@ -59,7 +57,7 @@ def deadlines(targets: procfs.Targets) -> dict[int, list[int]]:
     found: dict[int, list[int]] = {}
     for pid, its in targets.items():
         for fd in (fd for fd, to in its.items() if to == _TARGET):
-            with _borrowed(pid, fd) as ours:
+            with pidfd.borrowed(pid, fd) as ours:
                 libc.timerfd_gettime(ours)
                 state = _STATE.search(procfs.read(f"/proc/self/fdinfo/{ours}"))
             assert state is not None
@@ -77,7 +75,7 @@ def rearm(pid: int, fields: list[int]) -> None:
     if not clocks.has_namespaces():
         return
     for timer in map(Deadline._make, zip(*[iter(fields)] * len(Deadline._fields), strict=False)):
-        with _borrowed(pid, timer.fd) as ours:
+        with pidfd.borrowed(pid, timer.fd) as ours:
             left, ticks = timer.at(_now(pid, timer.clock, timer.flags))
             base = time.clock_gettime_ns(_BASES.get(timer.clock, timer.clock)) if left and timer.flags & _ABSTIME else 0
             libc.timerfd_settime(ours, timer.flags, base + left, timer.interval)
@@ -91,15 +89,6 @@ def _now(pid: int, clock: int, flags: int) -> int:
     if clock == time.CLOCK_REALTIME and flags & _ABSTIME:
         return time.time_ns()
     return clocks.now(clocks.offsets_of(pid))[clock == time.CLOCK_BOOTTIME]
-
-
-@contextlib.contextmanager
-def _borrowed(pid: int, fd: int) -> Iterator[int]:
-    ours = libc.pidfd_getfd(pid, fd)
-    try:
-        yield ours
-    finally:
-        os.close(ours)
 
 
 def correct_files(entries: Iterable[Any]) -> bool:
