@@ -4,6 +4,9 @@ The source of a move is a frozen process at home or a mount whose guest is froze
 the restore requests the same locks, each new owner (the *heir*) takes over the old description.  Home's kernel sees no change, so no
 waiter gets in between.  If a thread owns the locks (:mod:`.owner_thread`), it goes with the description.
 
+After a restart the old locks are those of the guest's death, and the restore requests those of its checkpoint.  Where the two conflict,
+the old ones are converted.
+
 Only the POSIX record locks of a frozen process at home belong to no description.  They are *promised* to the restored copy, which
 acquires them as soon as the process releases them.
 """
@@ -312,7 +315,12 @@ class GuestLocks:
 
     def inherit(self, lock: Lock, heir: Holder) -> None:
         """Give ``heir`` the old description that holds exactly ``lock``, if any; of several, the one with the fewest locks."""
-        found = [o for o in self._old if o.key == heir.key and o.flock == heir.flock and o.fd >= 0 and o.heir is None and lock in o.held]
+        free = [o for o in self._old if o.key == heir.key and o.flock == heir.flock and o.fd >= 0 and o.heir is None]
+        found = [o for o in free if lock in o.held]
+        if not found and heir.flock and self._is_source_gone:
+            found = [o for o in free if not o.shared and conflict(o.held, *lock)]
+            for o in found[1:]:  # shared locks, of which the first becomes the exclusive one
+                o.unlock(o.held)
         if found:
             old = min(found, key=lambda o: len(o.held))
             old.heir, heir.old, heir.fd, heir.thread = heir, old, os.dup(old.fd), old.thread and old.thread.share()
@@ -324,6 +332,19 @@ class GuestLocks:
                 pass_record(lock, o.owner, new)
                 return True
         return False
+
+    def convert(self, key: Key, lock: Lock, new: Holder) -> bool:
+        """After a restart, give ``new`` the ranges of old locks that conflict with ``lock``.  Returns whether there were any."""
+        kind, start, end = lock
+        has_any = False
+        for o in (o for o in self._old if self._is_source_gone and o.key == key and not o.flock and o.fd >= 0 and o.heir is not new):
+            overlaps = [(k, max(s, start), min(e, end)) for k, s, e in o.held if conflict([(k, s, e)], *lock)]
+            for _, s, e in without(overlaps, [(sc.F_WRLCK, s, e) for _, s, e in o.heir.held] if o.heir else []):
+                has_any = True
+                with contextlib.suppress(BlockingIOError):  # a further old reader has the range, and is next
+                    pass_record((kind, s, e), o.owner, new.owner)
+                o.unlock([(kind, s, e)])
+        return has_any
 
     def promise(self, key: Key, lock: Lock) -> bool:
         """Promise ``lock`` to the copy if a frozen process at home holds it and it is not yet promised.  Returns whether it did."""

@@ -291,7 +291,9 @@ class RecordLocks:
         try:
             handover.take(o.owner, *a.lock)
         except BlockingIOError:
-            if not self._guest.pass_over(o.key, a.lock, o.owner):
+            if self._guest.convert(o.key, a.lock, o):
+                handover.take(o.owner, *a.lock)
+            elif not self._guest.pass_over(o.key, a.lock, o.owner):
                 raise
         except OSError as e:
             if e.errno != errno.EBADF:
