@@ -33,6 +33,7 @@ class Fault(StrEnum):
     BETWEEN_FREEZES = "between_freezes"  # source, thawed to find a better moment
     BEFORE_SURVEY = "before_survey"  # source of a split, asked to inspect the child
     AT_CUT = "at_cut"  # source of a split, the whole guest frozen
+    BEFORE_PACKETS_HELD = "before_packets_held"  # source, frozen, its sockets still receive
     AFTER_FREEZE = "after_freeze"  # source, frozen, with its packets queued at home
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent

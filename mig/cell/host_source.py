@@ -27,6 +27,7 @@ from mig.criu import images, pipe_data
 from mig.criu.semaphores import NOT_SAVED
 from mig.deputy import release_locks, restart_syscalls
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.faults import Fault, reach
 from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.kernel import as_owner, filelocks, pidfd, procfs
@@ -35,11 +36,12 @@ from mig.messages import departure, home
 from mig.messages.file_server import Original
 from mig.messages.migration import HomesPart
 from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
+from mig.migration.errors import Changed
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
 from mig.migration.runner import describe
-from mig.migration.source import Changed, SourceBase
+from mig.migration.source import SourceBase
 from mig.model import HeldLock, ProcessFacts
 from mig.network import drops, internal, reuseport, transient_states
 from mig.network import sockets as inet
@@ -137,6 +139,7 @@ class HostSource(SourceBase):
                 if self.inet and not self.facts.connected:
                     raise MoveFailed("it connected to the network while the move was prepared", hint="try again")
                 if self.inet:
+                    await reach(Fault.BEFORE_PACKETS_HELD)
                     await self._hold_network()
                 await self._flush_tunnel()
                 if self.inet:

@@ -18,7 +18,7 @@ from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.inspect import backlog, device_users, faulted, sockets
-from mig.kernel import eventfd, priority, procfs, uring
+from mig.kernel import eventfd, libc, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.migration import unix_queues
 from mig.migration.comparisons import Comparisons
@@ -29,6 +29,8 @@ from mig.network import options, socket_state, transient_states
 from mig.network import sockets as inet
 from mig.os_errors import suppress_unless_shortage
 
+_RESET = "an unread error (ECONNRESET) of a unix socket, descriptor {fd} of process {pid}"
+
 
 class Freezer:
     """The part of a move's source that freezes and thaws ``group``. ``pid`` is the PID of the tree's root on ``node``, this node."""
@@ -38,6 +40,7 @@ class Freezer:
         self.sandbox = SandboxedSource()
         self._renumbered, self._warnings = False, list[str]()
         self._other_vdso, self._unsaved_state = False, ""
+        self._resets: list[tuple[int, int]] = []  # by PID and descriptor
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
         self.calls: list[restart_syscalls.Call] = []
@@ -184,7 +187,7 @@ class Freezer:
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self._unsaved_state, self._warnings, self.unix_rests = "", [], []
+            self._unsaved_state, self._warnings, self.unix_rests, self._resets = "", [], [], []
             self.inet = inet.among(self.targets, self.inet, self._check_unix)
             self._check_memfds()
             what = self._unsaved_state or transient_states.not_now(self.inet.values())
@@ -196,9 +199,10 @@ class Freezer:
         """Note the state of a unix socket that the dump would change, and not save."""
         if s.getsockopt(socket.SOL_SOCKET, sockets.SO_PEEK_OFF) >= 0:
             self._unsaved_state = f"a peek offset (SO_PEEK_OFF) at descriptor {fd} of process {procfs.inner(pid)}"
-        elif inet.has_error(s):
-            self._risk_state("an unread error (ECONNRESET) of a unix socket", pid, fd, "gets end of file instead of")
-        elif any(e.key == self.targets[pid][fd] for e in self.facts.externals):
+            return
+        if inet.has_error(s):
+            self._note_reset(pid, fd)
+        if any(e.key == self.targets[pid][fd] for e in self.facts.externals):
             return  # its channel carries what is unread
         elif unix_queues.has_ancillary_data(s):
             self._unsaved_state = f"a message with credentials or a timestamp at descriptor {fd} of process {procfs.inner(pid)}"
@@ -206,6 +210,20 @@ class Freezer:
             self._risk_state(f"{kind} in the queue of a unix socket", pid, fd, "may misread")
         if changed := options.of_unix(s):
             self.unix_rests.append(socket_state.Rest(procfs.inner(pid), fd, changed))
+
+    def _note_reset(self, pid: int, fd: int) -> None:
+        if self.may_wait():
+            self._unsaved_state = _RESET.format(fd=fd, pid=procfs.inner(pid))
+        else:
+            self._resets.append((pid, fd))
+
+    async def discard_resets(self) -> None:
+        """Clear the errors of unix sockets, on which a dump can fail. A rollback cannot set them again, so the warning comes at once."""
+        for pid, fd in self._resets:
+            with socket.socket(fileno=libc.pidfd_getfd(pid, fd)) as s:
+                s.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            what = _RESET.format(fd=fd, pid=procfs.inner(pid))
+            await self.warn(f"it had to move to {self.dest.node.name}, and gets end of file instead of {what}; {losses.RUN_AGAIN}")
 
     def _check_memfds(self) -> None:
         """Note the extended attributes of memfds, which CRIU does not save."""

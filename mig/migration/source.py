@@ -52,6 +52,7 @@ from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import SourcesPart
 from mig.migration import flag_check, home_locks, mapped_locks, pause_warmup, workdir
+from mig.migration.errors import Changed
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
 from mig.migration.holder_check import HolderCheck
@@ -60,15 +61,11 @@ from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.network import plain, socket_state
+from mig.network import plain, socket_state, transient_states
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
-
-
-class Changed(MoveFailed):
-    """The process's resources changed in the middle of the move. Retrying the move helps."""
 
 
 class SourceBase(Freezer):
@@ -267,6 +264,9 @@ class SourceBase(Freezer):
         if self.holders.found:  # by the time of the restore, that process may have used the object and exited
             await self.search_holders()
             self._refuse_holders()
+        if what := transient_states.received(self.inet.values()):
+            raise Changed(f"it has just got {what}", hint="try again")
+        await self.discard_resets()
         await self.carrier.frozen()
         if self.at_home:
             names = (self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))

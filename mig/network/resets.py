@@ -11,13 +11,12 @@ import errno
 import socket
 import struct
 import time
-from collections.abc import Iterable
 
 from mig import timeouts
 from mig.kernel import libc, netlink
 from mig.network.datagrams import checksum, ip_header
 from mig.network.rules import CRIU
-from mig.network.sockets import CLOSE, REPAIR, REPAIR_OFF, Inet, has_error, last_peer, plain_address, unread
+from mig.network.sockets import CLOSE, REPAIR, REPAIR_OFF, has_error, last_peer, plain_address, unread
 
 _TCP = socket.IPPROTO_TCP
 _QUEUE, _SEQUENCE, _ZEROCOPY_RECEIVE, _INQ = 20, 21, 35, 36
@@ -26,10 +25,9 @@ _CHUNK, _POLL_S = 1 << 15, 0.0005
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def note(its: Iterable[Inet]) -> None:
-    """Set :attr:`Inet.was_reset` of a frozen tree's sockets, before CRIU works on them.  Reading ``SO_ERROR`` would clear the error."""
-    for s in its:
-        s.was_reset = s.protocol == "tcp" and s.state == CLOSE and has_error(s.sock) and not _has_fin(s.sock)
+def is_unseen(s: socket.socket) -> bool:
+    """Return whether a TCP socket with an error has been reset.  Reading ``SO_ERROR`` would clear the error."""
+    return s.getsockopt(_TCP, socket.TCP_INFO, 1)[0] == CLOSE and not _has_fin(s)
 
 
 def _has_fin(s: socket.socket) -> bool:

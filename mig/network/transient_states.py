@@ -23,16 +23,26 @@ def not_now(its: Collection[Inet]) -> str:
     for s in its:
         if s.state == LISTEN and sockets.unaccepted(s.sock):
             return f"a connection to port {s.local[1]} that it has not accepted yet"
-        if s.protocol == "udp" and pending_errors.is_stuck(s):
-            return f"an error at UDP port {s.local[1]} that it has not read yet"
         if s.protocol == "udp" and _is_corked(s.sock):
             return f"an incomplete datagram (MSG_MORE) at UDP port {s.local[1]}"
-    for s, events in _readable(its):
-        if events & select.POLLPRI or _is_before_mark(s.sock):
+    if what := received(its):
+        return what
+    return f"data on its way from {behind[0].peer}, which has closed the connection" if (behind := pull(its)) else ""
+
+
+def received(its: Collection[Inet]) -> str:
+    """Return the part of :func:`not_now` that one packet can bring about, and set :attr:`Inet.was_reset`.
+
+    A frozen process still receives packets, so the last call has to come when they are held back.
+    """
+    for s, events in _ready(its):
+        if s.protocol == "udp":
+            if events & select.POLLERR and pending_errors.is_stuck(s):
+                return f"an error at UDP port {s.local[1]} that it has not read yet"
+        elif s.remote[1] and (events & select.POLLPRI or _is_before_mark(s.sock)):
             return f"urgent data (MSG_OOB) from {s.peer} that it has not read yet"
-    if behind := pull(its):
-        return f"data on its way from {behind[0].peer}, which has closed the connection"
-    resets.note(its)
+        else:
+            s.was_reset = bool(events & select.POLLERR) and resets.is_unseen(s.sock)
     return ""
 
 
@@ -43,7 +53,7 @@ def pull(its: Collection[Inet]) -> list[Inet]:
     """
     pairs = internal.paired(s.connection for s in its if s.connection is not None)
     receiving = [s for s in its if s.state in (ESTABLISHED, FIN_WAIT1, FIN_WAIT2) and s.has_local_peer and s.connection not in pairs]
-    if not (candidates := [s for s, _ in _readable(receiving)]):
+    if not (candidates := [s for s, _ in _ready(receiving)]):
         return []
     behind = []
     with netlink.connection(netlink.SOCK_DIAG, candidates[0].pid) as link:
@@ -68,12 +78,12 @@ def _is_corked(s: socket.socket) -> bool:
     return True
 
 
-def _readable(its: Collection[Inet]) -> list[tuple[Inet, int]]:
-    """TCP connections with something to read, and their poll events."""
-    by_fd, poll = {s.sock.fileno(): s for s in its if s.protocol == "tcp" and s.remote[1]}, select.poll()
+def _ready(its: Collection[Inet]) -> list[tuple[Inet, int]]:
+    """Return the sockets with something to read or an error, and their poll events."""
+    by_fd, poll = {s.sock.fileno(): s for s in its if s.state != LISTEN}, select.poll()
     for fd in by_fd:
         poll.register(fd, select.POLLIN | select.POLLPRI)
-    return [(by_fd[fd], events) for fd, events in poll.poll(0) if events & (select.POLLIN | select.POLLPRI)]
+    return [(by_fd[fd], events) for fd, events in poll.poll(0) if events & (select.POLLIN | select.POLLPRI | select.POLLERR)]
 
 
 def _is_before_mark(s: socket.socket) -> bool:

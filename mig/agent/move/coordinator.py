@@ -40,10 +40,10 @@ from mig.kernel import libc, pidfd, procfs, reserve
 from mig.messages import cell_setup, departure, file_server, home, orders, split
 from mig.messages.children import ChildSignal
 from mig.migration import replaced_files
+from mig.migration.errors import Changed
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error, describe
-from mig.migration.source import Changed
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.os_errors import failure
 from mig.tasks import wait_for

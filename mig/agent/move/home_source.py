@@ -28,6 +28,7 @@ from mig.criu import file_offsets, images, pipe_data
 from mig.criu.sandbox_images import GIVEN, check_given
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
+from mig.faults import Fault, reach
 from mig.homefs.client import prefetch
 from mig.inspect import overlooked
 from mig.inspect.facts import gather
@@ -36,10 +37,11 @@ from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.messages.home import TUNNEL, Notice
 from mig.migration import home_locks, mapped_locks
+from mig.migration.errors import Changed
 from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, Destination
-from mig.migration.source import Changed, SourceBase
+from mig.migration.source import SourceBase
 from mig.model import External, NodeInfo, ProcessFacts, twin_key
 from mig.network import drops, sockets
 from mig.network.receive_buffers import ReceiveBuffers
@@ -115,6 +117,7 @@ class HomeSource(SourceBase):
                 if self.inet and not self.facts.connected:
                     raise Changed("it connected to the network while the move was prepared")
                 if self.inet:
+                    await reach(Fault.BEFORE_PACKETS_HELD)
                     self.lent = True
                     self.home.resources.network.hold_here(self.inet)
                     self._buffers.before_dump(self.inet)

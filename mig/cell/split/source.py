@@ -38,10 +38,11 @@ from mig.memory.modes import WORTH_PRECOPY
 from mig.messages import departure, home
 from mig.messages.split import HoldPart, LateSignal, SyncPart
 from mig.migration import robust_locks
+from mig.migration.errors import Changed
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
-from mig.migration.source import Changed, SourceBase
+from mig.migration.source import SourceBase
 from mig.model import External
 
 log = logging.getLogger(__name__)
