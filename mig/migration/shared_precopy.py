@@ -212,13 +212,18 @@ def _find(pids: Iterable[int]) -> list[_Area]:
     areas: list[_Area] = []
     for link in links.values():
         with contextlib.suppress(FileNotFoundError):
-            fd = os.open(link, os.O_RDONLY | os.O_CLOEXEC)
-            # not of huge pages, not with another name, and not served by home, whose SEEK_DATA does not know this node's dirty pages
-            if len(areas) < MOST and os.fstat(fd).st_size >= SMALL and openers.filesystem(fd) == _TMPFS and not os.fstat(fd).st_nlink:
-                areas.append(_Area(len(areas), fd, os.readlink(f"/proc/self/fd/{fd}")))
-            else:
-                os.close(fd)
+            ours = f"/proc/self/fd/{(path_fd := os.open(link, os.O_PATH | os.O_CLOEXEC))}"  # a real open of a named pipe can block
+            try:
+                if len(areas) < MOST and _is_worth_it(path_fd):
+                    areas.append(_Area(len(areas), os.open(ours, os.O_RDONLY | os.O_CLOEXEC), os.readlink(ours)))
+            finally:
+                os.close(path_fd)
     return areas
+
+
+def _is_worth_it(fd: int) -> bool:
+    # not of huge pages, not with another name, and not served by home, whose SEEK_DATA does not know this node's dirty pages
+    return (found := os.fstat(fd)).st_size >= SMALL and not found.st_nlink and openers.filesystem(fd) == _TMPFS
 
 
 def _fits(path: str) -> bool:
