@@ -44,6 +44,7 @@ def state():
     found = {'buffer': its[0].getsockopt(S, socket.SO_SNDBUF), 'descriptors': sorted(os.listdir('/proc/self/fd'))}
     for i, s in enumerate(its):
         found[i] = s.getsockname(), s.getpeername(), s.get_inheritable(), os.get_blocking(s.fileno()), fcntl.fcntl(s, fcntl.F_GETOWN)
+        found[i, 'user'] = os.fstat(s.fileno()).st_uid
         found |= {(i, level, name): s.getsockopt(level, name, 16) for level, name, _ in SET}
     return found
 def heard(n):

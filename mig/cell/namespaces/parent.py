@@ -79,7 +79,7 @@ def restore(
             _warm_up(spec.img_fd, mapped)
             send_packet(control, Opened())
         elif isinstance(message, Connect):
-            connections.make(message.each)
+            connections.make(message.each, spec.facts.uid)
             send_packet(control, Connected())
         elif isinstance(message, Share):
             file_offsets.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(message.files, files, strict=True)))

@@ -40,11 +40,12 @@ class Connections:
         self._watches: dict[int, dict[int, Any]] = {}
         """Epoll entries to merge into the images, by PID and epoll descriptor."""
 
-    def make(self, received: Iterable[Any]) -> None:
-        """Recreate the connections that the source sent. Raises ``OSError``, or ``TypeError`` or ``ValueError`` for malformed input."""
+    def make(self, received: Iterable[Any], uid: int) -> None:
+        """Recreate the source's connections for user ``uid``. Raises ``OSError``, or ``TypeError`` or ``ValueError`` for bad input."""
         kinds, me = layout.image("fdinfo"), os.getpid()
         for c in map(plain.Saved._make, received):
             self._made.append((sock := plain.make(c), c))
+            os.fchown(sock.fileno(), uid, -1)  # SO_REUSEPORT lets only the sockets of one user share a port
             number = _FIRST_ID + len(self._made)
             file = {"id": number, "flags": os.O_RDWR, "pos": _NO_POSITION, "fown": _NOBODY, "name": f"/.cell/master/{me}/{sock.fileno()}"}
             self._files += images.packed([kinds.file_entry(type=kinds.REG, id=number, reg=file)])
