@@ -382,13 +382,18 @@ def forget_sizes(img_dir: str | os.PathLike[str]) -> None:
         write_entries(path, magic, entries)
 
 
+def programs(img_dir: str | os.PathLike[str]) -> set[int]:
+    """Return CRIU's IDs of the files that the processes execute."""
+    return {mm.exe_file_id for file in of_kind(img_dir, "mm") for mm in read_entries(file, layout.image("mm").mm_entry)[1]}
+
+
 def forget_modes(img_dir: str | os.PathLike[str]) -> None:
     """Remove the recorded modes of all files but programs, because CRIU would refuse a file after a ``chmod g+s`` or ``+t``."""
     path = Path(img_dir) / "files.img"
-    programs = {mm.exe_file_id for file in of_kind(img_dir, "mm") for mm in read_entries(file, layout.image("mm").mm_entry)[1]}
+    executed = programs(img_dir)
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     for e in entries:
-        if e.HasField("reg") and (stat.S_ISREG(e.reg.mode) or stat.S_ISDIR(e.reg.mode)) and e.id not in programs:
+        if e.HasField("reg") and (stat.S_ISREG(e.reg.mode) or stat.S_ISDIR(e.reg.mode)) and e.id not in executed:
             e.reg.ClearField("mode")
     write_entries(path, magic, entries)
 

@@ -88,6 +88,13 @@ def _remaps(img: Path) -> tuple[bytes, list[Any]]:
     return images.read_entries(img / "remap-fpath.img", layout.image("remap_file_path").remap_file_path_entry)
 
 
+def without_names(img: Path) -> set[int]:
+    """Return CRIU's IDs of the files that have lost the name by which they were opened, also if they have another."""
+    if not (img / "remap-fpath.img").exists():
+        return set()
+    return {e.orig_id for e in _remaps(img)[1] if e.remap_type != layout.image("remap_file_path").PROCFS}
+
+
 def ghosts(img: Path) -> dict[int, int]:
     """Return the ghost image number of each unlinked file, by CRIU's file ID."""
     if not (img / "remap-fpath.img").exists():

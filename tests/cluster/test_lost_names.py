@@ -201,3 +201,39 @@ def test_a_file_that_only_seems_deleted_keeps_its_name(lab: Any, earlier: list[s
             s.do(f"mapped[:2] = b'{node[:2]}'; mapped.flush()")
             assert s.ask("shown(), os.listdir(top), open(name).read()") == ("", ["file"], f"{node[:2]}ta")
         s.do("os.chmod(top, 0o700); os.unlink(name); os.rmdir(top)")
+
+
+NAMES = """
+import tempfile
+os.chdir(top := tempfile.mkdtemp(dir="/var/tmp"))
+os.mkdir("gone")
+files = [open(name, "w+") for name in ("deleted", "linked", "gone/too")]
+os.link("linked", "other"), [os.unlink(f.name) for f in files], os.rmdir("gone")
+"""
+WATCH = """
+libc = ctypes.CDLL(None)
+libc.inotify_add_watch(events := libc.inotify_init1(os.O_NONBLOCK), {!r}.encode(), 0x100)  # IN_CREATE
+"""
+
+
+@pytest.mark.thorough
+def test_a_restore_does_not_bring_a_deleted_name_back(lab: Any) -> None:
+    """A failed restore would leave it there."""
+    with servant(lab, 1000) as s, servant(lab, 1000) as neighbour:
+        s.do(NAMES)
+        neighbour.do(WATCH.format(s.ask("top")))
+        for to in ("n2", "home"):
+            s.move(to)
+        created = {name for name in neighbour.ask("os.read(events, 1 << 16)").split(b"\0") if len(name) > 3}
+        assert created and all(name.startswith((b".mig-deleted-", b"link_remap.")) for name in created), created
+        assert s.ask("os.listdir()") == ["other"]
+
+
+@pytest.mark.thorough
+def test_a_guest_that_has_renamed_an_older_file_over_an_open_one_comes_home(lab: Any) -> None:
+    with servant(lab, 1000) as s:
+        s.move("n2")
+        s.do("import tempfile; os.chdir(tempfile.mkdtemp()); older, newer = open('next', 'w'), open('log', 'w'); os.rename('next', 'log')")
+        s.do("os.stat('log')")
+        s.move("home")
+        assert s.ask("os.fstat(older.fileno()).st_nlink, os.fstat(newer.fileno()).st_nlink") == (1, 0)

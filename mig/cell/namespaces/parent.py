@@ -14,7 +14,7 @@ from mig import wire
 from mig.cell.namespaces.mounts import FILES, TOOLBOX
 from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
-from mig.cell.restore import deleted_directories, shared_memory
+from mig.cell.restore import deleted_files, shared_memory
 from mig.cell.restore.connections import Connections
 from mig.cell.restore.mapped_files import MappedFiles
 from mig.cell.restore.sandbox_entry import SandboxEntry
@@ -87,8 +87,9 @@ def restore(
             files.clear()
     req = options.restore(spec.img_fd, lazy=message.lazy)
     inherited_areas.separate(f"/proc/self/fd/{spec.img_fd}")
+    two_way_pipes.adjust(f"/proc/self/fd/{spec.img_fd}")
     root = "" if sandbox is None or sandbox.view is None else f"/proc/self/fd/{sandbox.view.root}"
-    deleted_directories.rename(f"/proc/self/fd/{spec.img_fd}", root, as_owner.of(spec.facts))
+    temporary = deleted_files.rename(f"/proc/self/fd/{spec.img_fd}", root, as_owner.of(spec.facts))
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()
@@ -121,6 +122,7 @@ def restore(
             worker.call(req, notify, None if sandbox is None else (sandbox.arrivals, sandbox.admit))
         except CriuError:
             if not dismissed or worker.close() >= 0:  # if CRIU was killed after Go, its death has detached it, which was its last task
+                deleted_files.remove(temporary, as_owner.of(spec.facts))
                 raise
     worker.close()  # ends it: from now on the guest's cgroup holds the guest alone
     send_packet(control, Restored(pid=spec.facts.pid))

@@ -391,7 +391,8 @@ class CachedMetadata(NodeIndex):
         ``ever`` checks every name that the host has used, not only the cacheable ones.  Without ``lost``, removed names are left out.
         """
         with self._lock:
-            leads = {(n.parent, n.name): n.id for n in self.by_id.values()} if ever else {}
+            # a node keeps its name when the guest renames another over it
+            leads = {(n.parent, n.name): self._dentries.get((n.parent, n.name), n.id) for n in self.by_id.values()} if ever else {}
             leads |= self._entries.leads()
         out = {}
         for (parent, name), number in leads.items():
