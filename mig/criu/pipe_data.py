@@ -1,29 +1,31 @@
-"""Read and patch the image with the unread data of the named pipes that a tree has open for reading.
+"""Read and patch the images with the unread data of a tree's pipes; unless stated otherwise, that of its named pipes.
 
-Unlike in other images, each entry in this one is followed by the raw bytes that it describes. Pipes are identified by the low 32 bits of
+Unlike in other images, each entry in these is followed by the raw bytes that it describes. Pipes are identified by the low 32 bits of
 their inodes.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
-from collections.abc import Collection, Iterable
+import struct
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from mig.criu import images, layout
-from mig.kernel import fifo
+from mig.kernel import as_owner, fifo, pidfd, procfs
 from mig.records import record
 
 AWAITING = "awaiting"
 """Name of a file in the image directory that lists the paths of the pipes that await a writer, for mig/criu/fifos.c."""
-_IMAGE = "fifo-data.img"
+NAMED, ANONYMOUS = "fifo-data.img", "pipes-data.img"
 _AWAITS_WRITER = b"\xf8\x7f\x01"
 """Protobuf field 2047 with the value 1, which CRIU and older versions ignore at the end of an entry."""
 
 
 @record(frozen=True)
 class Pipe:
-    """A named pipe at the dump. ``size`` is its capacity in bytes."""
+    """A pipe at the dump. ``size`` is its capacity in bytes."""
 
     data: bytes
     size: int
@@ -35,9 +37,9 @@ def pipe_id(key: fifo.Key) -> int:
     return key[1] & 0xFFFFFFFF
 
 
-def read(img_dir: str | os.PathLike[str]) -> dict[int, Pipe]:
+def read(img_dir: str | os.PathLike[str], image: str = NAMED) -> dict[int, Pipe]:
     """Return the pipes by their IDs. Raises ``ValueError`` for a truncated image."""
-    if not (path := Path(img_dir, _IMAGE)).exists():
+    if not (path := Path(img_dir, image)).exists():
         return {}
     data, at, pipes = path.read_bytes(), images.MAGIC_BYTES, dict[int, Pipe]()
     while at < len(data):
@@ -51,13 +53,14 @@ def read(img_dir: str | os.PathLike[str]) -> dict[int, Pipe]:
     return pipes
 
 
-def _write(img_dir: str | os.PathLike[str], pipes: dict[int, Pipe]) -> None:
-    parts = [(path := Path(img_dir, _IMAGE)).read_bytes()[: images.MAGIC_BYTES]]
+def write(img_dir: str | os.PathLike[str], pipes: dict[int, Pipe], image: str = NAMED) -> None:
+    """Replace an image: the inverse of :func:`read`."""
+    parts = [struct.pack("<II", layout.magic("IMG_COMMON"), layout.magic("FIFO_DATA" if image == NAMED else "PIPES_DATA"))]
     for number, p in pipes.items():
         entry = layout.image("pipe_data").pipe_data_entry(pipe_id=number, bytes=len(p.data), size=p.size).SerializeToString()
         entry += _AWAITS_WRITER * p.awaits_writer
         parts += images.LENGTH.pack(len(entry)), entry, p.data
-    images.write_entries(path, b"".join(parts), ())
+    images.write_entries(Path(img_dir, image), b"".join(parts), ())
 
 
 def unread(img_dir: str | os.PathLike[str]) -> dict[int, int]:
@@ -66,20 +69,40 @@ def unread(img_dir: str | os.PathLike[str]) -> dict[int, int]:
 
 
 def exists(img_dir: str | os.PathLike[str]) -> bool:
-    """Return whether the tree has any named pipe open for reading."""
-    return Path(img_dir, _IMAGE).exists()
+    """Return whether the tree has any named pipe open."""
+    return Path(img_dir, NAMED).exists()
+
+
+def without_readers(img_dir: str) -> dict[int, int]:
+    """Return the IDs of the pipes that the tree only writes, each by that of an open file. CRIU omits what waits for their next reader."""
+    files = images.read_entries(Path(img_dir, "files.img"), layout.image("fdinfo").file_entry)[1]
+    pipes = {e.id: e.fifo.pipe_id for e in files if e.HasField("fifo")}
+    saved = read(img_dir) if pipes else {}
+    return {file: number for file, number in pipes.items() if number not in saved}
+
+
+def add(img_dir: str, pipes: Mapping[int, int], pids: Iterable[int], owner: as_owner.Owner) -> None:
+    """Add the pipes of :func:`without_readers`, which the frozen processes ``pids`` hold. Blocks, and raises ``OSError``."""
+    found = read(img_dir)
+    for pid in pids:
+        for fd, file in images.descriptors(Path(img_dir), procfs.inner(pid)).items():
+            if file in pipes and pipes[file] not in found:
+                with pidfd.borrowed(pid, fd) as ours:
+                    data = as_owner.if_denied(owner, fifo.peek_as_writer, ours)
+                    found[pipes[file]] = Pipe(data, fcntl.fcntl(ours, fcntl.F_GETPIPE_SZ), awaits_writer=False)
+    write(img_dir, found)
 
 
 def mark_awaiting(img_dir: str | os.PathLike[str], pids: Iterable[int]) -> None:
     """Record which pipes of the frozen tree still await their first writer. Blocks, and raises ``OSError``."""
     if awaiting := {pipe_id(key) for key, (_, awaits) in fifo.survey(pids).items() if awaits}:
-        _write(img_dir, {n: Pipe(p.data, p.size, n in awaiting and not p.data) for n, p in read(img_dir).items()})
+        write(img_dir, {n: Pipe(p.data, p.size, n in awaiting and not p.data) for n, p in read(img_dir).items()})
 
 
 def forget(img_dir: str | os.PathLike[str], ids: Collection[int]) -> None:
     """Make the restore leave the contents and the size of these pipes alone."""
     if ids:
-        _write(img_dir, {n: p for n, p in read(img_dir).items() if n not in ids})
+        write(img_dir, {n: p for n, p in read(img_dir).items() if n not in ids})
 
 
 def list_awaiting(img_dir: str) -> None:

@@ -50,7 +50,7 @@
  * 15. A dump reads /proc/PID/map_files in a new instance of procfs.  A cached link has the access mode of an earlier mapping at its addresses
  *    (mig.kernel.map_files), with which root would reopen the present file.
  *
- * 16. Named pipes that have had no writer yet: see fifos.c.
+ * 16. Named pipes that have had no writer yet: see fifos.c.  Pipes that are open for reading and writing: see two_way_pipes.c.
  */
 #define _GNU_SOURCE
 #include <dirent.h>

@@ -37,6 +37,7 @@ _KINDS = re.compile(
     r"|orphans"
 )
 """The names of the images, without ``.img``, that a movable tree can have."""
+_PARSED = "core fdinfo mm pstree inventory tty ghost_file memfd pagemap remap_file_path sk_packet pipe_data"
 _FILES = frozenset({"REG", "PIPE", "FIFO", "UNIXSK", "EVENTFD", "EVENTPOLL", "SIGNALFD", "TIMERFD", "TTY", "MEMFD", "PIDFD", "INETSK"})
 """The allowed kinds of open files. All others belong to a node's kernel or network."""
 _INET = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
@@ -80,7 +81,7 @@ class Agreement:
 def warm_up() -> None:
     """Import what :func:`objections` and CRIU's RPC need, so that no import happens during the pause. Raises ``ImportError``."""
     layout.rpc()
-    for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap", "remap_file_path", "sk_packet"):
+    for name in _PARSED.split():
         layout.image(name)
     warmup.made()
 

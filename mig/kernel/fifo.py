@@ -63,6 +63,17 @@ def _peek(fd: int) -> bytes | None:
         os.close(w)
 
 
+def peek_as_writer(fd: int) -> bytes:
+    """Return the unread data of a write-only descriptor's pipe without removing it."""
+    if not has_data(fd):
+        return b""
+    reader = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        return _peek(reader) or b""
+    finally:
+        os.close(reader)
+
+
 def has_data(fd: int) -> bool:
     """Return whether there is unread data."""
     return any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from mig import timeouts, wire
 from mig.cpu.features import Abilities
-from mig.criu import images, inherited_areas
+from mig.criu import images, inherited_areas, two_way_pipes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
@@ -56,11 +56,13 @@ MAX_FILES = 200_000
 _CONNECTIONS = 32
 """Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
-RESTORES = 8
+RESTORES = 9
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
 
 Versions that advertise no level are below all of these.
 """
+TWO_WAY_PIPES = 9
+"""The lowest :data:`RESTORES` level with :mod:`mig.criu.two_way_pipes`."""
 CHILDREN = 8
 """The lowest :data:`RESTORES` level with ``mig/criu/zombies.c`` and :mod:`mig.criu.inherited_areas`."""
 PKEYS = 7
@@ -175,8 +177,7 @@ class Destination:
         ``pages`` replaces the contents of some images. ``head`` has the other fields of :class:`mig.messages.migration.Images`.
         Raises :class:`PeerError` if the destination has reported an error and closed the connection, and otherwise ``OSError``.
         """
-        if self.restores < CHILDREN:
-            self._check_children(img_dir)
+        self._check_images(img_dir)
         try:
             return await self._send_images(img_dir, pages or {}, head)
         except (BrokenPipeError, ConnectionResetError) as e:
@@ -185,8 +186,12 @@ class Destination:
                     raise self._failure(m) from e
             raise
 
-    def _check_children(self, img_dir: str) -> None:
+    def _check_images(self, img_dir: str) -> None:
         older = f"{self.node.name} runs an older version, which would"
+        if self.restores < TWO_WAY_PIPES and two_way_pipes.exist(img_dir):
+            raise MoveFailed(f"{older} make a pipe read-only that it reads and writes", hint="update that node, or take another")
+        if self.restores >= CHILDREN:
+            return
         if pid := images.zombie_above_127(img_dir):
             raise MoveFailed(f"{older} change the exit status of its child {pid}", hint="try again, or update that node")
         if pid := inherited_areas.with_other_offset(img_dir):

@@ -328,6 +328,8 @@ class SourceBase(Freezer):
         if not self.at_home:
             unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, {self.sandbox.name(path): build for path, build in builds.items()})
+        if unread := pipe_data.without_readers(self.img):
+            await asyncio.to_thread(pipe_data.add, self.img, unread, list(self.targets), as_owner.of(self.facts))
         if pipe_data.exists(self.img):
             await asyncio.to_thread(pipe_data.mark_awaiting, self.img, list(self.targets))
 

@@ -274,6 +274,7 @@ def test_an_old_host_gets_no_process_with_a_protection_key(old):
 
 
 ZOMBIE = "os.waitid(os.P_PID, os.fork() or os._exit(128), os.WEXITED | os.WNOWAIT); print('..', end='', flush=True)"
+TWO_WAY = "os.open(f'/proc/self/fd/{os.pipe()[0]}', os.O_RDWR); os.write(1, b'..')"
 PARTS = """
 c, offset, fd = ctypes.CDLL(None), 4096 * bool(os.fork()), os.open('/usr/bin/env', os.O_RDONLY)
 c.mmap(*map(ctypes.c_long, (1 << 32, 4096, 1, 0x12, fd, offset))), os.close(fd), os.write(1, b'.')
@@ -282,7 +283,7 @@ c.mmap(*map(ctypes.c_long, (1 << 32, 4096, 1, 0x12, fd, offset))), os.close(fd),
 
 def test_an_old_host_gets_no_tree_that_it_would_restore_wrongly(old):
     install(old, ROOT, paths.libexec(), __version__, only=HOME)
-    for code, words in ((ZOMBIE, "change the exit status"), (PARTS, "the wrong part of a mapped file")):
+    for code, words in ((ZOMBIE, "change the exit status"), (PARTS, "the wrong part of a mapped file"), (TWO_WAY, "a pipe read-only")):
         pid = old.spawn(HOME, ["python3", "-Sc", f"import ctypes, os, time\n{code}\ntime.sleep(1000)"], 1000)
         old.wait_for(lambda p=pid: old.output(HOME, p) == "..", "it is ready")
         failed = old.run(HOME, ["migrate", str(pid), "n2"])

@@ -18,7 +18,7 @@ from mig.cell.restore import deleted_files, shared_memory
 from mig.cell.restore.connections import Connections
 from mig.cell.restore.mapped_files import MappedFiles
 from mig.cell.restore.sandbox_entry import SandboxEntry
-from mig.criu import file_offsets, inherited_areas, options, ttys, unix_ends, unlinked, warmup
+from mig.criu import file_offsets, inherited_areas, options, ttys, two_way_pipes, unix_ends, unlinked, warmup
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError

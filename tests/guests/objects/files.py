@@ -277,6 +277,29 @@ def deleted_fifo() -> Stops:
         same(os.read(reader, 99), b"tokens")
 
 
+@moves("named pipe whose data waits for its next reader")
+def fifo_without_reader() -> Stops:
+    os.mkfifo(name := f"{directory()}/queue")
+    reader, writer = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.open(name, os.O_WRONLY)
+    while True:
+        os.write(writer, b"first second")
+        same(os.read(reader, 6), b"first ")
+        os.close(reader)
+        yield
+        reader = os.open(f"/proc/self/fd/{writer}", os.O_RDONLY | os.O_NONBLOCK)
+        same(os.read(reader, 99), b"second")
+
+
+@moves("deleted named pipe in /dev/shm that has no writer")
+def deleted_fifo_in_shm() -> Stops:
+    os.mkfifo(name := f"/dev/shm/pipe-{os.getpid()}")
+    reader = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
+    os.unlink(name)
+    while True:
+        yield
+        same(os.read(reader, 9), b"")
+
+
 @moves("named file in shared memory (/dev/shm)")
 def shared_memory_file() -> Stops:
     path = f"/dev/shm/object-{os.getpid()}"
