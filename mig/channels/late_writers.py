@@ -6,6 +6,7 @@ Keeping the writes of every pipe atomic and ordered for that case would cost the
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -44,6 +45,12 @@ def _watcher(paths: list[str]) -> OpenWatcher | _AnyOpen:
         return _AnyOpen(paths)
 
 
+def _is_in_cell(pid: int) -> bool:
+    with contextlib.suppress(OSError):  # it has exited, or is unknown
+        return len(procfs.status(pid).nspid) > 1
+    return False
+
+
 class LateWriters:
     """Calls ``warn(text)`` for the first such process, or if none could be detected."""
 
@@ -52,6 +59,7 @@ class LateWriters:
         self._watcher: OpenWatcher | _AnyOpen | None = None
         self._targets: set[str] = set()
         self._openers: set[int] = set()
+        self._deferred: list[tuple[int, int]] = []
 
     def watch(self, fds: Collection[int]) -> None:
         """Watch exactly these pipes, and resume. A change of the set discards the events since :meth:`pause`."""
@@ -65,18 +73,26 @@ class LateWriters:
         self.resume()
 
     def pause(self) -> None:
-        """Leave the events queued, because the guest may be coming home, where it opens the pipes itself."""
+        """Put the events off, because the guest may be coming home, where it opens the pipes itself."""
         if self._watcher is not None:
-            asyncio.get_running_loop().remove_reader(self._watcher.fd)
+            asyncio.get_running_loop().add_reader(self._watcher.fd, self._defer)
+
+    def _defer(self) -> None:
+        """Keep the events, except those of a restore in a cell. After a rollback nothing tells who those processes were."""
+        assert self._watcher is not None
+        self._deferred += [(pid, mask) for pid, mask in self._watcher.read() if not _is_in_cell(pid)]
 
     def resume(self) -> None:
         """Undo :meth:`pause`."""
         if self._watcher is not None:
             asyncio.get_running_loop().add_reader(self._watcher.fd, self.check)
+            if self._deferred:
+                self.check()
 
     def check(self) -> None:
         """Handle the queued events. Only that of a close tells whether the pipe was open for writing."""
-        for pid, mask in self._watcher.read() if self._watcher is not None else ():
+        events, self._deferred = self._deferred, []
+        for pid, mask in (*events, *self._watcher.read()) if self._watcher is not None else ():
             if mask & inotify.IN_OPEN and pid != os.getpid():
                 self._openers.add(pid)
             if pid in self._openers and (not pid or mask & inotify.IN_CLOSE_WRITE or self._writes(pid)):
@@ -97,7 +113,7 @@ class LateWriters:
 
     def close(self) -> None:
         """Stop watching; idempotent."""
-        self.pause()
         if self._watcher is not None:
+            asyncio.get_running_loop().remove_reader(self._watcher.fd)
             self._watcher.close()
-        self._watcher, self._targets, self._openers = None, set(), set()
+        self._watcher, self._targets, self._openers, self._deferred = None, set(), set(), []
