@@ -43,6 +43,9 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
     (r"Unaccessible path opened|bad size|bad mode|bad build-ID|Can't open file .* on restore", Cause(
         "a file that it has open changed during the move, or differs there",
         "try again, and do not replace the program's files meanwhile")),
+    (r"Dump eventpoll", Cause(
+        "its epoll watches a file whose descriptor it has closed, and that another process still has open",
+        "try again when that has closed it too, or run it at home")),
     (r"Can't fork for|do not match expected|File exists", Cause("a pid of the process is taken in the cell", _AGAIN)),
     (r"xsave|CPU (capabilities|features|instruction)|cpu: ", Cause(
         "the CPUs differ", "move between machines of one kind, or start the program with `mosrun --anywhere`")),

@@ -200,7 +200,7 @@ def _scene(
         return TreeSnapshot(
             tree, around.held, mapped=around.mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True,
             sysv=objects, homes_network=homes_network,
-            orphan_sessions=frozenset(m.sid for m, p in zip(tree, outer, strict=True) if p in orphans),
+            orphans=frozenset(m.pid for m, p in zip(tree, outer, strict=True) if p in orphans),
         ), outer  # fmt: skip
     around = OutsideHolders(tree, inside)
     return TreeSnapshot(

@@ -6,15 +6,16 @@ and a test compares the two.
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Iterable, Iterator
 
-from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sandboxes, sockets, terminals
+from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sandboxes, sessions, sockets, terminals
 from mig.inspect.against.obstacle import Kind, Obstacle, who
 from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 SUBJECTS: dict[str, dict[str, Kind]] = {
-    "Processes": processes.KINDS, "Sandboxes": sandboxes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS,
+    "Processes": processes.KINDS | sessions.KINDS, "Sandboxes": sandboxes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS,
     "Device numbers": devices.KINDS,
     "Locks": locks.KINDS, "Pipes": pipes.KINDS, "Sockets": sockets.KINDS, "Other kernel objects": objects.KINDS, "Memory": memory.KINDS,
     "System V and POSIX IPC": ipc.KINDS,
@@ -73,11 +74,14 @@ def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
             yield from of_descriptor(scene, m, f)
         for v in m.mappings:
             yield from memory.mapped(scene, m, v)
+    yield from sessions.obstacles(scene.members, scene.orphans)
 
 
 def of_descriptor(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield the obstacles that one descriptor presents."""
-    if f.socket is not None:
+    if f.flags & os.O_PATH and f.target.startswith(("pipe:", "socket:", "anon_inode:", "/memfd:")):
+        yield Obstacle("path-descriptor", m, f.target, fd=f.fd)
+    elif f.socket is not None:
         yield from sockets.opened(scene, m, f)
     elif f.target.startswith("pipe:"):
         yield from pipes.pipe(scene, m, f)

@@ -147,7 +147,7 @@ class TreeSnapshot:
     asker: int = 0  # pid of the process that asks for the move, 0 where it does not matter
     known_pipes: dict[str, int] = field(default_factory=dict)  # guests: target of a proxied pipe -> external id
     sysv: dict[int, list[str]] = field(default_factory=dict)  # by member: System V objects that it has made or used
-    orphan_sessions: frozenset[int] = frozenset()  # guests: the sessions of orphans, whose leaders CRIU recreates for a moment
+    orphans: frozenset[int] = frozenset()  # guests: the members that the cell's init has adopted
     semaphores: frozenset[FileKey] = frozenset()  # those that stay at home, because outside processes use them too
 
     @property

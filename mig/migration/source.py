@@ -22,14 +22,12 @@ from mig.criu import (
     features,
     hide_memory,
     images,
-    in_flight,
     io_uring,
     layout,
     links,
     pipe_data,
     process_attrs,
     record_locks,
-    shared_epolls,
     unix_ends,
     unlinked,
     vdso,
@@ -51,7 +49,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import SourcesPart
-from mig.migration import flag_check, home_locks, mapped_locks, pause_warmup, workdir
+from mig.migration import flag_check, home_locks, image_checks, mapped_locks, pause_warmup, workdir
 from mig.migration.errors import Changed
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
@@ -299,10 +297,7 @@ class SourceBase(Freezer):
         process_attrs.add_keys(self.img, cores, self.forgotten, self.targets)
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()
-        if reasons := in_flight.reasons(self.img, {e.key for e in self.facts.externals}):
-            raise Changed("it has descriptors in flight", reasons=reasons, hint="try again when they have been received, or run it at home")
-        if len(self.targets) > 1 and (reasons := shared_epolls.reasons(self.img)):
-            raise MoveFailed("its epoll entries cannot be restored", reasons=reasons, hint="try again when that process has exited")
+        image_checks.check(self.img, self.targets, {e.key for e in self.facts.externals})
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 

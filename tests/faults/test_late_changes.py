@@ -189,3 +189,22 @@ def test_the_answer_of_a_service_that_has_closed_meanwhile_arrives(lab: LabUnder
             guest.move("n2")
         assert where(lab, guest.pid) == "n2", moved
         assert guest.ask("c.recv(9), c.recv(9)") == (b"answer", b"")
+
+
+ADOPT = """
+libc.prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+r, w = os.pipe()
+if not (leader := os.fork()):
+    os.setsid()
+    os.write(w, b"%d" % adopted) if (adopted := os.fork()) else time.sleep(1000)
+    os._exit(0)
+adopted = int(os.read(r, 99))
+os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)
+"""
+
+
+@pytest.mark.thorough
+def test_a_child_from_another_session_stays_its_child(faults: Faults, guest: Servant) -> None:
+    moved = migrate_during(faults, guest, ADOPT)
+    assert moved.returncode and "cannot inherit from its parent" in moved.stderr, moved
+    assert guest.ask("os.kill(adopted, 9), os.waitpid(adopted, 0)[1]") == (None, 9)

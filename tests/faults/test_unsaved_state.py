@@ -243,3 +243,30 @@ def test_a_timer_of_the_original_does_not_end_the_transfer_of_memory(lab: LabUnd
         faults.clear("n3", "mid_postcopy")
         assert s.ask("memory[: 1 << 20] * 64 == memory")
         assert s.end() == 0
+
+
+def test_a_return_home_with_data_and_an_unread_reset_warns(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import socket; a, b = socket.socketpair(); a.send(b'unread'); b.send(b'answer'); b.close()")
+        s.move("home")
+        assert s.ask("a.recv(9), a.recv(9)") == (b"answer", b"")
+        s.end()
+        assert "an unread error (ECONNRESET)" in s.last_words()
+
+
+def test_no_checkpoint_has_two_epoll_entries_for_one_descriptor(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import select; epoll, (r, w) = select.epoll(), os.pipe(); epoll.register(r), epoll.register(os.dup(r)), os.close(r)")
+        saved = lab.run(HOME, ["migrate", str(s.pid), "--checkpoint"])
+        assert saved.returncode and "watches a file twice" in saved.stderr, saved
+        assert s.end() == 0
+
+
+def test_a_rollback_from_home_is_not_taken_for_another_writer_of_its_output(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        faults.set("n2", "before_commit", "fail")
+        assert lab.run(HOME, ["migrate", str(s.pid), "home"]).returncode == 4
+        assert (s.ask("0"), s.end(), s.last_words()) == (0, 0, "")

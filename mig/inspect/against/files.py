@@ -54,6 +54,11 @@ KINDS = {
         "let it close that descriptor, or run it at home",
         "Of deleted files only regular ones, directories and named pipes are created again on another node.",
     ),
+    "path-descriptor": Kind(
+        "{who} has opened {what} with O_PATH ({fd})",
+        "let it close that descriptor, or run it at home",
+        "CRIU cannot recreate such a descriptor of a pipe, socket, memfd or other object without a name.",
+    ),
     "set-id": Kind(
         "{who} {what}, which is set-user-ID or set-group-ID",
         "let it close or leave that file, use a copy without these mode bits, or run it at home",

@@ -86,11 +86,6 @@ KINDS = {
         "Landlock rules cannot be read back from the kernel, so a copy would run without them (`xz -dc` 5.8 uses them). A strict seccomp "
         "filter would also stop the deputy, which needs system calls of its own. A limit on user namespaces is not recreated.",
     ),
-    "foreign-session": Kind(
-        "{who} belongs to session {what}, whose leader is neither in its tree nor the session of its parent process",
-        "it cannot be moved together with its parent, but alone (migrate {pid} NODE)",
-        "Only one session that began outside of the tree can move with it.",
-    ),
     "outside-session": Kind(
         "{who} belongs to a session whose leader is outside of this pid namespace",
         "start it with setsid, or through a shell that a terminal was opened for",
@@ -100,7 +95,7 @@ KINDS = {
 
 
 def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
-    """Yield the obstacles in a process's own state, such as being traced, sandboxed, 32-bit or in a foreign session."""
+    """Yield the obstacles in a process's own state, such as being traced, sandboxed or 32-bit."""
     if m.kernel_thread:
         yield Obstacle("kernel-thread", m)
         return
@@ -134,8 +129,6 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("ghost", m, m.exe, str(m.exe_ghost >> 20))
     if m.sid == 0 and not scene.guest:
         yield Obstacle("outside-session", m)
-    elif m.sid != scene.root.sid and m.sid not in scene.pids | scene.orphan_sessions:
-        yield Obstacle("foreign-session", m, str(m.sid))
 
 
 def threads(m: Member) -> Iterator[Obstacle]:

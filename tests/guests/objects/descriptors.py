@@ -149,6 +149,27 @@ def broken_pipe() -> Stops:
         raise AssertionError("a pipe without a reader takes data")
 
 
+@moves("pipe that was reopened for reading and writing, as by bash's `exec 3<> <(:)`")
+def two_way_pipe() -> Stops:
+    (r, w), (reader, writer) = os.pipe(), os.pipe()
+    alone, beside = (os.open(f"/proc/self/fd/{fd}", os.O_RDWR) for fd in (r, reader))
+    os.close(r), os.close(w)
+    while True:
+        os.write(alone, b"one"), os.write(beside, b"two")
+        yield
+        same([fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE for fd in (alone, beside, reader, writer)], [2, 2, 0, 1])
+        same((os.read(alone, 9), os.read(reader, 9), fcntl.fcntl(alone, F_GETPIPE_SZ)), (b"one", b"two", 1 << 16))
+        same(select.select([alone], [], [], 0)[0], [])
+
+
+@refused("O_PATH descriptor of a pipe or memfd", "path-descriptor")
+def path_of_pipe() -> Stops:
+    fd = os.open(f"/proc/self/fd/{os.pipe()[0]}", os.O_PATH)
+    while True:
+        yield
+        os.fstat(fd)
+
+
 @moves("descriptor flags and numbers, and duplicates that share a position")
 def flags() -> Stops:
     fd = os.open(f"{directory()}/file", os.O_RDWR | os.O_CREAT | os.O_APPEND)

@@ -174,6 +174,32 @@ def headless_session() -> Stops:
         same((os.getsid(member), os.getpgid(member)), (leader, leader))
 
 
+@refused("child that a subreaper has adopted from another session in the tree", "foreign-session")
+def adopted_from_session() -> Stops:
+    r, w = os.pipe()
+
+    def between() -> None:
+        os.write(w, b"%d" % child(lambda: None))
+        os._exit(0)
+
+    prctl(36, 1)
+    leader = child(lambda: (os.setsid(), os.waitpid(child(between), 0)))
+    member = int(os.read(r, 99))
+    soon(lambda: status("PPid", member) == str(os.getpid()))
+    while True:
+        yield
+        same((os.getsid(member), os.waitpid(member, os.WNOHANG)), (leader, (0, 0)))
+
+
+@refused("process group whose leader has joined another", "abandoned-group")
+def abandoned_group() -> Stops:
+    leader, member = child(lambda: None), child(lambda: None)
+    os.setpgid(leader, leader), os.setpgid(member, leader), os.setpgid(leader, os.getpgrp())
+    while True:
+        yield
+        same(os.getpgid(member), leader)
+
+
 @moves("futex waits, within a process and between processes")
 def futex() -> Stops:
     word = mmap.mmap(-1, mmap.PAGESIZE)

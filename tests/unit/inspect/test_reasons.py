@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mig.inspect.against import devices, sandboxes
+from mig.inspect.against import devices, sandboxes, sessions
 from mig.inspect.against.ipc import MQUEUE
 from mig.inspect.against.memory import SECRETMEM
 from mig.inspect.against.obstacle import Obstacle
@@ -56,6 +56,7 @@ PROCESS = [
     ("dead-leader", member(state="Z", threads=3)),
     ("lone-thread", member(threads=2, lone_thread=101)),
     ("direct-aio", member(files=(OpenFile(3, "/data/x", os.O_DIRECT, mode=REG),), mappings=(AIO_RING,))),
+    ("path-descriptor", member(files=(OpenFile(3, "/memfd:x (deleted)", os.O_PATH),))),
     ("hidden", member(hidden=True)),
     ("traced", member(tracer=4)),
     ("ours", member(role="omdiscd")),
@@ -185,14 +186,30 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
 
 
 def test_every_kind_has_a_case_here() -> None:
-    tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory", "exit-signal"}
+    tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {*sessions.KINDS, "asker", "sysv-object", "shared-directory", "exit-signal"}
     # the others are found in real processes: tests/kernel/inspect/test_device_numbers.py and test_sandboxes.py
     assert tried | set(devices.KINDS) | set(sandboxes.KINDS) | {"unreachable"} == set(KINDS)
 
 
 def test_a_member_of_another_session_whose_leader_is_elsewhere() -> None:
     assert found(scene_of(member(), member(101, sid=99))) == ["foreign-session"]
-    assert found(scene_of(member(), member(101, sid=101), member(102, sid=101))) == []
+    assert found(scene_of(member(), member(101, sid=101), member(102, sid=101, ppid=101))) == []
+
+
+@pytest.mark.parametrize(
+    ("others", "orphans", "foreign"),
+    [
+        pytest.param({101: (100, 101), 102: (100, 101)}, (), [102], id="adopted by the root"),
+        pytest.param({101: (100, 101), 102: (1, 101)}, (102,), [], id="adopted by init"),
+        pytest.param({101: (100, 101), 102: (101, 102), 103: (102, 101)}, (), [], id="forked before its parent's setsid"),
+        pytest.param({101: (100, 101), 102: (101, 50)}, (), [102], id="the same, in a session from outside"),
+        pytest.param({101: (1, 99), 102: (101, 102), 103: (102, 99)}, (101,), [], id="the same, in an orphan's session"),
+        pytest.param({101: (100, 101), 102: (101, 102), 103: (102, 103), 104: (103, 102), 105: (103, 101)}, (), [105], id="born twice"),
+    ],
+)
+def test_sessions_that_can_be_inherited(others: dict[int, tuple[int, int]], orphans: tuple[int, ...], foreign: list[int]) -> None:
+    scene = scene_of(member(), *(member(pid, ppid=ppid, sid=sid) for pid, (ppid, sid) in others.items()), orphans=frozenset(orphans))
+    assert [o.member.pid for o in obstacles(scene)] == foreign
 
 
 def test_a_filter_matters_for_who_gets_a_deputy() -> None:
