@@ -299,9 +299,9 @@ class Agent:
                 if self.keepers.is_local(k):
                     g.update(uses=uses or g.row.uses)  # no other message covers its last second on the host
                     self.moves.on_arrival(k.epoch, [], stored=stored)
-            case departure.Mark(number=number, pids=pids):
+            case departure.Mark(number=number, pids=pids, temporary=temporary):
                 self.children.on_checkpoint(number, pids or (), self.checkpoints.kept.numbers())
-                g.tasks.spawn(self.checkpoints.mark(k, number))
+                g.tasks.spawn(self.checkpoints.mark(k, number, temporary))
             case departure.Saved() as saved:
                 self.checkpoints.on_saved(saved)
             case home.Duplicated(what=what) if is_current:

@@ -13,14 +13,17 @@ import logging
 import os
 import time
 from collections.abc import Coroutine
+from pathlib import Path
 from typing import Any
 
 from mig.cell import agent_link
 from mig.cell.host_source import HostSource
 from mig.cell.inspection import Host, look
 from mig.cell.restore import locks
+from mig.criu import images, unlinked
 from mig.criu.io_uring import STORES
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.inspect import device_users
 from mig.kernel import pidfd, procfs
 from mig.memory.modes import LEAVING
@@ -155,11 +158,16 @@ class CheckpointSource(HostSource):
         if self._links:
             raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
-        await self.keeper.ask_agent(departure.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), departure.Marked)
+        mark = departure.Mark(number=self.number, pids=sorted(self.guest.numbers().values()), temporary=self._temporary() or None)
+        await self.keeper.ask_agent(mark, departure.Marked)
         self._is_marked = True
         self._sockets = self.saved_rests()
         for s, text in reuseport.lost_by_restart(self.inet.values(), self.keeper.tracers.reuseport_programs):
             self._sockets.append(vars(socket_state.Rest(procfs.inner(s.pid), s.fd, warning=text)))
+
+    def _temporary(self) -> list[bytes]:
+        deleted = unlinked.without_names(Path(self.img))
+        return sorted({path for f in images.list_files(self.img) if f.id not in deleted and is_volatile(path := os.fsencode(f.name))})
 
     async def send(self) -> int:
         """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""

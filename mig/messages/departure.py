@@ -67,6 +67,8 @@ class Mark(Message, op="mark", by="the keeper", answered=(Marked,)):
     number: int
     pids: list[int] | None = None
     """The processes in the checkpoint, as the guest sees them."""
+    temporary: list[bytes] | None = None
+    """The paths in its images that a boot would remove. No request tells home of a working directory."""
 
 
 @record(frozen=True, kw_only=True)

@@ -122,6 +122,19 @@ def test_a_boot_empties_tmp(own_lab: Callable[..., LabUnderTest], power_fails: b
 
 
 @pytest.mark.thorough
+def test_a_boot_removes_a_directory_that_it_has_only_entered(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    text = "cd /tmp/work; step a; cat input > $D/result; : > $D/done"
+    job = Script(lab, "entered", text, "-N", "n2", setup="mkdir /tmp/work; echo given > /tmp/work/input")
+    job.at("a")
+    job.save()
+    restart_home(lab)
+    assert lab.wait_for(lambda: lab.events(HOME, kind="recover"), "it is restarted")[0]["outcome"] == "stored"
+    job.go("a")
+    assert job.result() == "given\n"
+
+
+@pytest.mark.thorough
 def test_a_boot_keeps_what_another_has_written_through_a_mapping(own_lab: Callable[..., LabUnderTest]) -> None:
     """On a tmpfs, that changes no timestamp."""
     lab = own_lab("--set", "auto=none")

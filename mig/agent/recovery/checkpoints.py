@@ -270,7 +270,7 @@ class Checkpoints:
         async with self._dumping:
             pass
 
-    async def mark(self, k: KeeperLink, number: int) -> None:
+    async def mark(self, k: KeeperLink, number: int, temporary: list[bytes] | None) -> None:
         """Set the checkpoint mark while the dumped guest is still frozen, and tell its keeper. All later effects can be undone."""
         marked = self._marked
         if marked is None or marked.done() or number != self.number:
@@ -282,7 +282,7 @@ class Checkpoints:
                 return
             arrival = self._arrival
             await self._set_mark(number)
-            await self.files.mark(number)
+            await self.files.mark(number, temporary)
             if arrival is not None:
                 arrival.manifest = await self.files.manifest()
                 arrival.warnings, arrival.unreliable = self.warnings()

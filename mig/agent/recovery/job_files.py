@@ -85,8 +85,10 @@ class JobFiles:
         """Return the list of the job's files; see :class:`mig.messages.file_server.ListFiles`."""
         return (await self._resources.files.ask(f.ListFiles(directory=str(self._kept.directory)), f.Listed, wait=timeouts.SAVED())).files
 
-    async def mark(self, number: int) -> None:
-        """Log the guest's reads as following checkpoint ``number`` from now on."""
+    async def mark(self, number: int, temporary: list[bytes] | None = None) -> None:
+        """Log the guest's reads as following checkpoint ``number`` from now on. That has to keep the ``temporary`` paths."""
+        if temporary:
+            await self._track(paths=temporary)
         self._offsets[number] = self._resources.files, self._shared_offsets()
         await self._track(number=number)
 
