@@ -1,7 +1,9 @@
-"""Find the descriptors in a dump that exist only in the queue of a unix socket (SCM_RIGHTS), and that a restore would get wrong.
+"""Find the descriptors in the queues of a dump's unix sockets (SCM_RIGHTS) that a restore would get wrong.
 
-/proc does not list them, so the inspection has not seen them. CRIU restores a pipe without its proxy, and a file without its locks and
-its shared offset.
+* /proc does not list those that exist only there, so the inspection has not seen them. CRIU restores a pipe without its proxy, and a file
+  without its locks and its shared offset.
+* CRIU restores each open file in its holder with the lowest PID. Unless that is one process for both sockets and all that they carry, it
+  sends other descriptors, or drops the queues.
 """
 
 from __future__ import annotations
@@ -18,33 +20,42 @@ from mig.criu import images, layout
 def reasons(img_dir: str | os.PathLike[str], externals: Collection[str]) -> list[str]:
     """Return a sentence for each such descriptor. ``externals`` are the link targets of those that get a proxy. Raises ``OSError``."""
     img = Path(img_dir)
-    if not (queued := dict(_queued(img / "sk-queues.img"))) or not (unseen := queued.keys() - images.held_files(img)):
+    if not (queued := set(_queued(img / "sk-queues.img"))):
         return []
-    files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]
-    ends: dict[int, set[int]] = defaultdict(set)
-    for e in files:
+    files = {e.id: e for e in images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]}
+    pids = sorted((e.pid for e in images.read_entries(img / "pstree.img", layout.image("pstree").pstree_entry)[1]), reverse=True)
+    holders = {file: (pid, fd) for pid in pids for fd, file in images.descriptors(img, pid).items()}  # the lowest PID stays
+    pipes: dict[int, list[Any]] = defaultdict(list)
+    senders: dict[int, list[Any]] = defaultdict(list)
+    for e in files.values():
         if e.HasField("pipe"):
-            ends[e.pipe.pipe_id].add(e.pipe.flags & os.O_ACCMODE)
+            pipes[e.pipe.pipe_id].append(e)
+        elif e.HasField("usk"):
+            senders[e.usk.peer].append(e)
 
     def is_self_contained(e: Any) -> bool:
         if e.HasField("pipe"):
-            return ends[e.pipe.pipe_id] >= {os.O_RDONLY, os.O_WRONLY} and f"pipe:[{e.pipe.pipe_id}]" not in externals
+            ends = {end.pipe.flags & os.O_ACCMODE for end in pipes[e.pipe.pipe_id]}
+            return ends >= {os.O_RDONLY, os.O_WRONLY} and f"pipe:[{e.pipe.pipe_id}]" not in externals
         if e.HasField("usk"):
-            return not e.usk.name and f"socket:[{e.usk.peer}]" not in externals
+            return bool(e.usk.peer) and not e.usk.name and f"socket:[{e.usk.peer}]" not in externals
         return bool(e.HasField("epfd") or e.HasField("sgfd"))  # an eventfd may be a semaphore, and a timerfd has uncounted periods
 
-    found = {(_described(e), queued[e.id]) for e in files if e.id in unseen and not is_self_contained(e)}
-    holders = _holders(img) if found else {}
-    return [
-        f"it has sent {what} through a unix socket and closed it, and {holders.get(socket, 'its peer')} has not received it yet"
-        for what, socket in sorted(found)
-    ]
+    def with_other_ends(e: Any) -> list[Any]:
+        return pipes[e.pipe.pipe_id] if e.HasField("pipe") else [e, *senders[e.usk.ino]] if e.HasField("usk") else [e]
 
-
-def _holders(img: Path) -> dict[int, str]:
-    """Return a descriptor and process that has each open file, in words, by CRIU's ID of that file."""
-    tree = images.read_entries(img / "pstree.img", layout.image("pstree").pstree_entry)[1]
-    return {file: f"descriptor {fd} of process {e.pid}" for e in tree for fd, file in images.descriptors(img, e.pid).items()}
+    found = set()
+    for file, socket in queued:
+        e, receiver = files[file], "descriptor {1} of process {0}".format(*holders[socket]) if socket in holders else "its peer"
+        carriers = with_other_ends(files[socket])
+        restorers = {holders[end.id][0] for end in (*with_other_ends(e), *carriers) if end.id in holders}
+        if file not in holders and not is_self_contained(e):
+            found.add(f"it has sent {_described(e)} through a unix socket and closed it, and {receiver} has not received it yet")
+        elif any(end.id not in holders for end in carriers):
+            found.add(f"it has sent {_described(e)} through a unix socket that is in flight itself")
+        elif len(restorers) > 1:
+            found.add(f"it has sent {_described(e)} between its processes, and {receiver} has not received it yet")
+    return sorted(found)
 
 
 def _queued(path: Path) -> Iterator[tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""A descriptor that exists only in a unix socket's queue is invisible to the inspection of a process."""
+"""Descriptors in the queue of a unix socket, which the inspection of a process does not see."""
 
 from __future__ import annotations
 
@@ -33,3 +33,23 @@ def test_a_move_fails_until_it_is_received(lab: LabUnderTest, source: str, case:
         s.move("n2")
         assert s.ask(use) == result
         assert s.end() == 0
+
+
+WORKER = """
+import socket
+(r, w), (a, b), (ready, done) = os.pipe(), socket.socketpair(), os.pipe()
+if not (worker := os.fork()):
+    os.write(memory := os.memfd_create("result"), b"result")
+    socket.send_fds(a, [b"x"], [memory]), os.write(done, b"."), os.read(r, 1), os._exit(0)
+a.close(), b.setblocking(False), os.read(ready, 1)
+"""
+
+
+def test_what_a_worker_has_sent_to_its_parent_arrives(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(WORKER)
+        moved = lab.run(HOME, ["migrate", str(s.pid), "n2"])
+        assert s.ask("os.pread(socket.recv_fds(b, 1, 1)[1][0], 9, 0)") == b"result"
+        assert moved.returncode == 4 and "between its processes" in moved.stderr, moved
+        s.move("n2")
+        s.do("os.write(w, b'.'), os.waitpid(worker, 0)")
