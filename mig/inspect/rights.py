@@ -31,7 +31,9 @@ def of(pid: int, status: procfs.Status) -> Rights:
     mask &= ~HARMLESS
     out = Rights(caps=0 if mask and confinement.has_own_users(pid) else mask)
     try:
-        out.nice = min(0, procfs.stat(pid).nice)
+        if (st := procfs.stat(pid)).state == "Z" and status.threads <= 1:
+            return out  # it never runs again. A restored zombie has CRIU's priority.
+        out.nice = min(0, st.nice)
         out.oom_score_adj = min(0, procfs.oom_score_adj(pid))
         out.policies = sorted({os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK} - ORDINARY)
     except (ProcessLookupError, PermissionError):

@@ -270,3 +270,11 @@ def test_a_rollback_from_home_is_not_taken_for_another_writer_of_its_output(lab:
         faults.set("n2", "before_commit", "fail")
         assert lab.run(HOME, ["migrate", str(s.pid), "home"]).returncode == 4
         assert (s.ask("0"), s.end(), s.last_words()) == (0, 0, "")
+
+
+def test_a_restored_zombie_does_not_make_its_tree_privileged(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do("child = os.fork() or os._exit(7); os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)")
+        s.move("n2")
+        s.move("n3")
+        assert (s.ask("os.waitpid(child, 0)[1]"), s.end()) == (7 << 8, 0)
