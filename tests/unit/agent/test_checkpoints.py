@@ -62,7 +62,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
             return task
 
         first = await begun(1)
-        mark = asyncio.create_task(checkpoints.mark(guest, 1))
+        mark = asyncio.create_task(checkpoints.mark(guest, 1, None))
         await asyncio.sleep(0)
         checkpoints.on_saved(departure.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
         with pytest.raises(MigError):
@@ -71,7 +71,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         guest.answers.set()
         await mark
         assert not guest.told
-        await checkpoints.mark(guest, 2)
+        await checkpoints.mark(guest, 2, None)
         assert isinstance(guest.told.pop(), departure.Marked)
         checkpoints.on_keeper_lost()
         with pytest.raises(MigError):
