@@ -189,6 +189,9 @@ def _scene(
                 outer[p] = status
     finally:
         diag.close()
+    if guest:  # /proc shows a parent only by its PID in our namespace
+        inner = {p: m.pid for p, m in zip(outer, members, strict=True)}
+        members[1:] = [dataclasses.replace(m, ppid=inner.get(m.ppid, 0)) for m in members[1:]]
     tree = tuple(members)
     ids, huge = _mounts(pid)
     used = sysv.used(list(outer))

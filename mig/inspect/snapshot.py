@@ -88,7 +88,7 @@ class Member:
 
     pid: int
     comm: str
-    ppid: int = 0
+    ppid: int = 0  # the root of a guest has it in our namespace; an orphan of a guest has 0
     pgid: int = 0
     sid: int = 0
     state: str = "S"
