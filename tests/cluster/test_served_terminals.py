@@ -97,6 +97,7 @@ def test_what_is_unread_in_pairs_of_terminals(lab: Any, uid: int) -> None:
 @pytest.mark.parametrize("uid", USERS)
 @pytest.mark.thorough
 def test_a_tmux_server_whose_client_is_gone(lab: Any, uid: int) -> None:
+    lab.admit_as_real(uid != 0)
     empty(lab)
     lab.run("n1", ["tmux", "-S", f"{AT}/socket", "-f", "/dev/null", "new-session", "-d", f"{JOB}; exit 5"], uid, check=True)
     job = int(wait_text(lab, f"{AT}/pid"))
