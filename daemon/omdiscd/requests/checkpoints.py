@@ -20,6 +20,7 @@ from mig.messages.orders import Alone, Locked, Moved, Revive, Save, Saved
 from mig.messages.watch import Failed
 from mig.model import ProcessFacts, ProcessId
 from mig.pids import registry
+from mig.tasks import poll, wait_for
 from omdiscd.failover import restart
 from omdiscd.failover.guards import Guards, guarded
 from omdiscd.failover.results import ResultFetcher
@@ -97,6 +98,12 @@ class CheckpointOperations:
                 raise exclusion.superseded(kept, self.mover.targets.me().name)
             return await self._recover(call, m)
 
+    async def _outwait_agent(self, pid: int) -> None:
+        """Wait for the exit of a lost job's agent. It outlives its deputy for a moment, and a new process ``pid`` would seem its guest."""
+        if self.mover.guests.agent(pid) is not None:
+            with contextlib.suppress(TimeoutError):  # the new process is then refused
+                await wait_for(poll(lambda: self.mover.guests.agent(pid) is None, 0.02), timeouts.LOCAL())
+
     async def _recover(self, call: Call, m: c.Recover) -> c.Recovered:
         if not m.pid:
             await self._complete(call, m.checkpoint.partition("/")[0])
@@ -118,6 +125,7 @@ class CheckpointOperations:
             with contextlib.suppress(ProcessLookupError):
                 procfs.stat(about.pid)
                 return {"pid": 0, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}  # its PID is in use
+            await self._outwait_agent(about.pid)
             if not m.sets_pid:
                 self._cursors.setdefault(kept.name, _swap_cursor(about.pid - 1))
             return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}
