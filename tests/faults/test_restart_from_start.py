@@ -25,7 +25,7 @@ def start(lab: LabUnderTest, faults: Faults, name: str, text: str, *options: str
     job = Script(lab, name, text, *options, caller=f"{caller}; echo $? >> result; : > done", **how)
     job.at("a")
     faults.wait("n2", "before_freeze")
-    (job.pid,) = [g["pid"] for g in lab.ask(HOME, "guests")["guests"]]
+    (job.pid,) = [g["pid"] for g in lab.ask(HOME, "guests")["guests"] if lab.alive(HOME, g["pid"])]  # not an earlier test's lost job
     return job
 
 
@@ -83,7 +83,7 @@ def test_a_script_that_was_edited_meanwhile_is_not_run(lab: LabUnderTest, faults
 def test_a_killed_agent_leaves_nothing_on_the_disk(lab: LabUnderTest, faults: Faults) -> None:
     job = start(lab, faults, "start-agent", WORK, "-N n2", caller="({}) < /dev/null > /dev/null", setup=PREPARE)
     assert checkpoints(lab)
-    lab.signal(HOME, lab.ask(HOME, "guests", all=True)["guests"][0]["helper"], signal.SIGKILL)
+    lab.signal(HOME, next(g["helper"] for g in lab.ask(HOME, "guests", all=True)["guests"] if g["pid"] == job.pid), signal.SIGKILL)
     lab.wait_for(lambda: not checkpoints(lab), "its directory is removed")
     assert job.result() == "137\n"
 

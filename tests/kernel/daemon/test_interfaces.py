@@ -55,7 +55,8 @@ def test_two_find_each_other_on_the_card_that_they_share(machines: Callable[[str
         m.start()
     see(a, b)
     until(lambda: a.row("b")["addr"] == "192.168.56.12" and b.row("a")["addr"] == "192.168.56.11")
-    until(lambda: a.row("a")["addr"] == "192.168.56.11")  # what it tells others, who may hear of it from others
+    # what each tells others, who may hear of it from others
+    until(lambda: a.row("a")["addr"] == "192.168.56.11" and b.row("b")["addr"] == a.row("b")["addr"] == "192.168.56.12")
     assert not {"network", "id"} & set(doctor(a))
 
 
