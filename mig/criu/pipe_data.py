@@ -73,24 +73,32 @@ def exists(img_dir: str | os.PathLike[str]) -> bool:
     return Path(img_dir, NAMED).exists()
 
 
-def without_readers(img_dir: str) -> dict[int, int]:
-    """Return the IDs of the pipes that the tree only writes, each by that of an open file. CRIU omits what waits for their next reader."""
+def without_readers(img_dir: str, externals: Collection[str]) -> dict[int, tuple[str, int]]:
+    """Return the image and ID of each pipe that the tree only writes, by the ID of an open file. CRIU omits the data of those.
+
+    ``externals`` are the targets that get a proxy.
+    """
     files = images.read_entries(Path(img_dir, "files.img"), layout.image("fdinfo").file_entry)[1]
-    pipes = {e.id: e.fifo.pipe_id for e in files if e.HasField("fifo")}
-    saved = read(img_dir) if pipes else {}
-    return {file: number for file, number in pipes.items() if number not in saved}
+    named = {e.id: e.fifo.pipe_id for e in files if e.HasField("fifo")}
+    saved = read(img_dir) if named else {}
+    found = {file: (NAMED, number) for file, number in named.items() if number not in saved}
+    ends = [e.pipe for e in files if e.HasField("pipe") and f"pipe:[{e.pipe.pipe_id}]" not in externals]
+    read_here = {end.pipe_id for end in ends if end.flags & os.O_ACCMODE != os.O_WRONLY}
+    return found | {end.id: (ANONYMOUS, end.pipe_id) for end in ends if end.pipe_id not in read_here}
 
 
-def add(img_dir: str, pipes: Mapping[int, int], pids: Iterable[int], owner: as_owner.Owner) -> None:
+def add(img_dir: str, pipes: Mapping[int, tuple[str, int]], pids: Iterable[int], owner: as_owner.Owner) -> None:
     """Add the pipes of :func:`without_readers`, which the frozen processes ``pids`` hold. Blocks, and raises ``OSError``."""
-    found = read(img_dir)
+    found = {image: read(img_dir, image) for image in {image for image, _ in pipes.values()}}
     for pid in pids:
         for fd, file in images.descriptors(Path(img_dir), procfs.inner(pid)).items():
-            if file in pipes and pipes[file] not in found:
+            image, number = pipes.get(file, ("", 0))
+            if image and number not in found[image]:
                 with pidfd.borrowed(pid, fd) as ours:
                     data = as_owner.if_denied(owner, fifo.peek_as_writer, ours)
-                    found[pipes[file]] = Pipe(data, fcntl.fcntl(ours, fcntl.F_GETPIPE_SZ), awaits_writer=False)
-    write(img_dir, found)
+                    found[image][number] = Pipe(data, fcntl.fcntl(ours, fcntl.F_GETPIPE_SZ), awaits_writer=False)
+    for image, its in found.items():
+        write(img_dir, its, image)
 
 
 def mark_awaiting(img_dir: str | os.PathLike[str], pids: Iterable[int]) -> None:

@@ -51,6 +51,7 @@
  *    (mig.kernel.map_files), with which root would reopen the present file.
  *
  * 16. Named pipes that have had no writer yet: see fifos.c.  Pipes that are open for reading and writing: see two_way_pipes.c.
+ *    The unread data of pipes: see pipe_data.c.
  */
 #define _GNU_SOURCE
 #include <dirent.h>

@@ -56,7 +56,7 @@ NR = {
     "fcntl": 72, "setsid": 112, "prctl": 157, "set_tid_address": 218, "set_robust_list": 273, "get_robust_list": 274, "execveat": 322,
     "close": 3, "close_range": 436, "userfaultfd": 323, "personality": 135, "mseal": 462, "mlock2": 325, "kcmp": 312,
     "dup3": 292, "flock": 73, "io_uring_setup": 425, "rt_sigtimedwait": 128, "rt_sigqueueinfo": 129, "execve": 59,
-    "pkey_mprotect": 329, "pkey_alloc": 330, "pkey_free": 331,
+    "pkey_mprotect": 329, "pkey_alloc": 330, "pkey_free": 331, "rt_sigaction": 13,
 }  # fmt: skip
 ARGUMENTS = ("rdi", "rsi", "rdx", "r10", "r8", "r9")
 

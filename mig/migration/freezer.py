@@ -12,7 +12,7 @@ import time
 from mig import losses, timeouts
 from mig.cpu import compatibility, frames, programs
 from mig.cpu.features import Abilities
-from mig.criu import timers, vdso
+from mig.criu import signals, timers, vdso
 from mig.deputy import pending_signals, restart_syscalls, short_writes
 from mig.deputy.pending_signals import DumpedSignals
 from mig.errors import CannotMove, MoveFailed
@@ -51,6 +51,8 @@ class Freezer:
         """The options of the frozen tree's own unix sockets that CRIU does not save."""
         self.deadlines: dict[int, list[int]] = {}
         """The frozen tree's armed timerfds."""
+        self.ignoring_trap: list[int] = []
+        """The frozen processes that ignore SIGTRAP."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
         """The tree's io_uring descriptors, by PID."""
         self.used: dict[int, str] = {}
@@ -126,7 +128,7 @@ class Freezer:
                 if comparing and (is_late or was_frozen or comparing.is_stopped() or not self.may_resume()):
                     self._risk_comparison(comparing.describe())
                     return
-                self.calls = []  # without a dump, the kernel restarts them
+                self.calls, self.ignoring_trap = [], []  # without a dump, the kernel restarts the calls
                 self.group.thaw()
                 if is_late:
                     raise MoveFailed(f"for {limit:g} s {why}", hint="try again when that has passed")
@@ -167,6 +169,9 @@ class Freezer:
         pids = self.group.procs()
         if p := faulted.first(pids, in_calls):
             return f"process {p} has been on the way to the signal of a fault"
+        self.ignoring_trap, pending = signals.traps(pids)
+        if pending:
+            return f"process {procfs.inner(pending[0])} has had a pending SIGTRAP"
         if self._other_vdso and (p := vdso.first(pids)):
             return f"process {p} has been reading the clock, which another kernel does in another way"
         self.sandbox.check_unchanged(pids)
@@ -259,5 +264,7 @@ class Freezer:
         """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
         try:
             self.signals.give_back()
+            while self.ignoring_trap:
+                signals.ignore_trap(self.ignoring_trap.pop())
         finally:
             restart_syscalls.restart_and_thaw(self.calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)

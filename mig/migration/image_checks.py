@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
-from mig.criu import epoll_entries, images, in_flight, layout, orphans
+from mig.criu import epoll_entries, images, in_flight, layout, orphans, signals
 from mig.errors import MoveFailed
 from mig.inspect.against import sessions
 from mig.inspect.reasons import sentences
@@ -13,13 +14,16 @@ from mig.kernel import epolls, procfs
 from mig.migration.errors import Changed
 
 
-def check(img: str, targets: procfs.Targets, externals: Collection[str]) -> None:
+def check(img: str, cores: Mapping[int, Any], targets: procfs.Targets, externals: Collection[str]) -> None:
     """Raise :class:`MoveFailed` for such images of the tree with these ``targets``. ``externals`` are the targets that get a proxy."""
     if reasons := in_flight.reasons(img, externals):
         raise Changed("it has descriptors in flight", reasons=reasons, hint="try again when they have been received, or run it at home")
     if any(epolls.EVENTPOLL in its.values() for its in targets.values()) and (reasons := epoll_entries.reasons(img)):
         raise MoveFailed("its epoll entries cannot be restored", reasons=reasons, hint="try again when that has passed, or run it at home")
-    if len(tree := images.read_entries(f"{img}/pstree.img", layout.image("pstree").pstree_entry)[1]) > 1:
+    tree = images.read_entries(f"{img}/pstree.img", layout.image("pstree").pstree_entry)[1]
+    if reasons := [f"thread {tid} has a pending SIGCHLD without a handler" for tid in signals.with_lost_sigchld(cores, tree)]:
+        raise MoveFailed("its signals cannot be restored", reasons=reasons, hint="try again when that has passed, or run it at home")
+    if len(tree) > 1:
         members = [Member(e.pid, "process", e.ppid, e.pgid, e.sid) for e in tree]
         if reasons := sentences(sessions.obstacles(members, orphans.read(img))):
             raise Changed("it changed while the move was prepared", reasons=reasons)

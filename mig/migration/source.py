@@ -28,6 +28,7 @@ from mig.criu import (
     pipe_data,
     process_attrs,
     record_locks,
+    signals,
     unix_ends,
     unlinked,
     vdso,
@@ -297,7 +298,8 @@ class SourceBase(Freezer):
         process_attrs.add_keys(self.img, cores, self.forgotten, self.targets)
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()
-        image_checks.check(self.img, self.targets, {e.key for e in self.facts.externals})
+        signals.ignore_trap_in_images(self.img, map(procfs.inner, self.ignoring_trap))
+        image_checks.check(self.img, cores, self.targets, {e.key for e in self.facts.externals})
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 
@@ -323,7 +325,7 @@ class SourceBase(Freezer):
         if not self.at_home:
             unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, {self.sandbox.name(path): build for path, build in builds.items()})
-        if unread := pipe_data.without_readers(self.img):
+        if unread := pipe_data.without_readers(self.img, {e.key for e in self.facts.externals}):
             await asyncio.to_thread(pipe_data.add, self.img, unread, list(self.targets), as_owner.of(self.facts))
         if pipe_data.exists(self.img):
             await asyncio.to_thread(pipe_data.mark_awaiting, self.img, list(self.targets))

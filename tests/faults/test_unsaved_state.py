@@ -26,7 +26,16 @@ d = tempfile.mkdtemp()
 [s.bind(f'{d}/{name}') for name, s in zip('abc', (a, b, c))]; a.connect(f'{d}/b'); c.sendto(b'from c', f'{d}/b')
 """
 CREDENTIALS = "a, b = socket.socketpair(); b.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1); a.send(b'me')"
+TRAP = "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTRAP}); os.kill(os.getpid(), signal.SIGTRAP)"
+THREADS_SIGCHLD = """
+import threading, concurrent.futures
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
+thread = concurrent.futures.ThreadPoolExecutor(1)
+signal.pthread_kill(thread.submit(threading.get_ident).result(), signal.SIGCHLD)
+"""
 PASSING = {
+    "a pending SIGTRAP": (TRAP, "signal.sigtimedwait({signal.SIGTRAP}, 0).si_signo", 5),
+    "a pending SIGCHLD": (THREADS_SIGCHLD, "thread.submit(signal.sigtimedwait, {signal.SIGCHLD}, 0).result().si_signo", 17),
     "a message with credentials or a timestamp": (CREDENTIALS, "b.recv(9)", b"me"),
     "a datagram from a named socket": (NAMED, "os.path.basename(b.recvfrom(9)[1])", "c"),
     "an empty datagram": (DATAGRAMS, "[b.recv(9) for _ in range(3)]", [b"first", b"", b"last"]),
@@ -56,6 +65,26 @@ def test_a_return_home_loses_only_the_empty_datagram_and_warns(lab: LabUnderTest
         assert s.ask("b.recv(9), b.recv(9)") == (b"first", b"last")
         s.end()
         assert "an empty datagram" in s.last_words()
+
+
+def test_sigtrap_stays_ignored_after_a_rollback_and_a_checkpoint(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.do(f"signal.signal(signal.SIGTRAP, signal.SIG_IGN)\n{THREADS_SIGCHLD}")
+        assert lab.run(HOME, ["migrate", str(s.pid), "n2"]).returncode == 4
+        s.do("signal.raise_signal(signal.SIGTRAP); thread.submit(signal.sigwait, {signal.SIGCHLD}).result()")
+        s.move("n2")
+        lab.run(HOME, ["migrate", str(s.pid), "--checkpoint"], check=True)
+        s.do("signal.raise_signal(signal.SIGTRAP)")
+        assert s.end() == 0
+
+
+def test_a_pipe_that_has_lost_its_reader_keeps_its_data(lab: LabUnderTest) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("r, w = os.pipe(); os.write(w, b'kept'); os.close(r)")
+        s.move("n3")
+        assert s.ask("os.read(os.open(f'/proc/self/fd/{w}', os.O_RDONLY | os.O_NONBLOCK), 9)") == b"kept"
+        assert s.end() == 0
 
 
 WAITER = """

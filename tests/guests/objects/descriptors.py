@@ -122,6 +122,16 @@ def pipe() -> Stops:
         same(os.read(r, 1 << 20) == data, True)
 
 
+@moves("pipe whose last page still has room")
+def nearly_full_pipe() -> Stops:
+    r, w = os.pipe2(os.O_NONBLOCK)
+    while True:
+        os.write(w, bytes(15 * 4096 + 10))
+        yield
+        same(os.write(w, bytes(4000)), 4000)
+        same(len(os.read(r, 1 << 20)), 15 * 4096 + 4010)
+
+
 @refused("pipe in packet mode (O_DIRECT)", "packet-pipe")
 def packet_pipe() -> Stops:
     r, w = os.pipe2(os.O_DIRECT)

@@ -62,6 +62,7 @@ def pending_of_thread() -> Stops:
 @moves("signal masks, ignored signals and handlers")
 def dispositions() -> Stops:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGTRAP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, lambda *_: None)
     signal.siginterrupt(signal.SIGUSR1, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGWINCH, signal.SIGRTMAX})
