@@ -13,6 +13,7 @@ import select
 import stat
 from collections.abc import Iterable
 
+from mig.escaping import shown
 from mig.kernel import pidfd, procfs
 from mig.kernel.fullio import append_all, write_all
 
@@ -90,4 +91,4 @@ def _write(fd: int, what: str, lines: list[str], *, appends: bool = True) -> lis
 
 def format_line(what: str, text: str) -> bytes:
     """Return the line that warns the user of the job ``what``. It fits in one atomic write to a pipe."""
-    return f"mosrun: {what}: {text}".encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n"
+    return shown(f"mosrun: {what}: {text}").encode()[: select.PIPE_BUF - 1] + b"\n"

@@ -20,3 +20,7 @@ def test_only_a_file_that_children_inherit_gets_a_warning(tmp_path: Path, is_inh
         assert parent.stdout is not None and parent.stdout.readline()
         left = job_stderr.warn_parent(parent.pid, 1000, procfs.stat(parent.pid).start, "job", ["late"], into_files=True)
     assert (file.read_text(), left) == (("mosrun: job: late\n", []) if is_inheritable else ("", ["late"]))
+
+
+def test_a_name_cannot_forge_a_line_or_control_the_terminal() -> None:
+    assert job_stderr.format_line("a\nb (7)", "/tmp/\x1b[2J\udcff is gone") == b"mosrun: a\\nb (7): /tmp/\\x1b[2J\\xff is gone\n"

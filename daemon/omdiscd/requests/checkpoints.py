@@ -133,7 +133,8 @@ class CheckpointOperations:
             _swap_cursor(cursor)  # or the job's helpers would take the PIDs after its own, which other checkpoints may have
         s = await self.subject(call, m.pid)
         if s.link is not None:
-            raise BadInput(f"process {s.pid} ({s.comm}) cannot become the deputy of {about.comm} ({about.pid})")
+            why = f"process {s.pid} ({s.comm}) cannot become the deputy of {about.comm} ({about.pid}), because that PID still has an agent"
+            raise BadInput(why, hint="the checkpoint is kept: try again in a moment, at home and without mosrun")
         if about.flags:  # before it is stored, and a node is chosen for it
             who = {"pid": s.pid, "start": procfs.stat(s.pid).start, "uid": about.uid, "comm": about.comm}
             self.jobs.register(Job.from_map(Job.from_map(about.flags | who).flags | who))
