@@ -29,7 +29,6 @@ from mig.pool.timing import Timing
 from mig.tasks import beat, lasting, paced
 from mig.trust import keys, links, listening, relay_control, store
 from omdiscd.balance.balancer import Balancer
-from omdiscd.balance.step_starts import StepStarts
 from omdiscd.balance.switches import Switches
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -148,7 +147,7 @@ class Daemon:
         self.admin = AdminOrders(config, self.blocks, self.evictor, self.events, self.me, self.peers.coming)
         self.peers.steer = RemoteAdmin(self.admin, self.discovery.nodes).serve
         self.queues = QueueBlocks(self.blocks, self.evictor, self.events, self.me().name)
-        self.step_starts = StepStarts(self.balancer, operations.starts)
+        self.step_starts = operations.step_starts
         owner_ops = OwnerOperations(self.owner, self.evictor, self.admin, self.queues, self._keep_home)
         self.peers.invitations = Invitations(self.me, lambda: seal.keys if cluster else [])
         self.results = ResultFetcher(self.events)

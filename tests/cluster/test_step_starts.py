@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
+from mig.economy.steps import MAX_AGE_S
 from tests.support.lab.helpers import file_text
 
 pytestmark = pytest.mark.thorough
@@ -68,3 +71,20 @@ def test_steps_start_on_hosts_and_each_runs_once(own_lab):
     assert [[name, pid, "37"] for name, pid, _ in ran] == rows(lab, "reaped")
     assert {int(pid) for _, pid, was_away in ran if was_away == "True"} >= {e["pid"] for e in placed(lab)}
     assert rows(lab, "errors") == []
+
+
+@pytest.mark.long
+def test_the_first_steps_of_a_repeated_command_are_placed(own_lab):
+    lab = own_lab("--cpus", "0.5", "--set", "move_cpu_s=0.1", nodes=2)
+    lab.run("n1", f"install -d -o {USER} {AT}", check=True)
+    lab.path("n1", f"{AT}/step.py").write_text(STEP)
+
+    def build(steps):
+        lab.path("n1", f"{AT}/names").write_text("".join(f"{n}\n" for n in range(steps)))
+        return lab.run("n1", f"mosrun xargs -a names -n1 -P4 {RUN}", USER, cwd=AT, timeout=120).stdout.split()[2::3]
+
+    assert "True" in build(16)
+    time.sleep(MAX_AGE_S)
+    lab.wait_for(lambda: not watches(lab), "the history has expired")
+    before = len(placed(lab))
+    assert build(4).count("True") == len(placed(lab)) - before > 0

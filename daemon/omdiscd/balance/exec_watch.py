@@ -1,7 +1,8 @@
 """``python -m omdiscd.balance.exec_watch --fd N --program JSON`` catches the steps that execute one program, until omdiscd closes N.
 
-Each packet on N has the PID of a step and the link of its offer (:mod:`mig.migration.redirect_exec`). Every exec of the program here
-waits for our fanotify permission, so this process never waits for omdiscd, and its main thread for nothing else.
+The first packet on N reports that the watch is set. Each further one has the PID of a step and the link of its offer
+(:mod:`mig.migration.redirect_exec`). Every exec of the program here waits for our fanotify permission, so this process never waits for
+omdiscd, and its main thread for nothing else.
 """
 
 from __future__ import annotations
@@ -87,6 +88,8 @@ def main() -> None:
         return
     with contextlib.closing(openers.Openers()) as events:
         events.watch(program.path, openers.FAN_OPEN_EXEC_PERM)
+        with contextlib.suppress(ConnectionError):
+            daemon.send(b"ready")  # atomic: a packet
         while daemon not in readable(daemon, events.fd):
             for e in events.read():
                 allow = Once(partial(events.allow, e.fd))

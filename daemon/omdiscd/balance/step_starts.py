@@ -10,6 +10,7 @@ import contextlib
 import json
 import socket
 import time
+from typing import NamedTuple
 
 from mig import paths
 from mig.economy.steps import Kind, Step
@@ -23,6 +24,14 @@ from omdiscd.moves import job_table
 
 _REVIEW_S = 1.0
 _PACKET = 32
+_READY_S = 0.15
+"""Seconds for which a new job waits for the watches of its steps. ``mosrun`` takes its slow path after 0.2 s."""
+
+
+class _Watch(NamedTuple):
+    program: Program
+    sock: socket.socket
+    ready: asyncio.Event
 
 
 class StepStarts:
@@ -30,7 +39,7 @@ class StepStarts:
 
     def __init__(self, balancer: Balancer, starts: Starts) -> None:
         self._balancer, self._starts, self._steps = balancer, starts, balancer.candidates.steps
-        self._watches: dict[Kind, tuple[Program, socket.socket]] = {}
+        self._watches: dict[Kind, _Watch] = {}
         self._tasks = Tasks()
 
     async def run(self) -> None:
@@ -38,11 +47,25 @@ class StepStarts:
         try:
             while True:
                 self._steps.changed.clear()
-                self._watch({kind: program for kind, program in self._steps.movable.items() if self._predict(kind) is not None})
+                self._watch(self._wanted())
                 with contextlib.suppress(TimeoutError):
                     await wait_for(self._steps.changed.wait(), _REVIEW_S if self._watches else None)
         finally:
             self._watch({})
+
+    async def prepare(self, job: job_table.Job) -> None:
+        """Watch the programs that were steps in the last run of a new job's command, so that its first steps are placed too."""
+        if not (job.has_free_steps and (kinds := self._steps.history.resume(time.monotonic(), job.command))):
+            return
+        self._watch(self._wanted())
+        self._steps.changed.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_READY_S):
+                for watch in [self._watches[kind] for kind in kinds if kind in self._watches]:
+                    await watch.ready.wait()
+
+    def _wanted(self) -> dict[Kind, Program]:
+        return {kind: program for kind, program in self._steps.movable.items() if self._predict(kind) is not None}
 
     def _predict(self, kind: Kind) -> Step | None:
         """Return the next step of this kind if it is to be placed."""
@@ -51,12 +74,12 @@ class StepStarts:
 
     def _watch(self, wanted: dict[Kind, Program]) -> None:
         loop = asyncio.get_running_loop()
-        for kind in [kind for kind, (program, _) in self._watches.items() if wanted.get(kind) != program]:
-            with self._watches.pop(kind)[1] as sock:
+        for kind in [kind for kind, watch in self._watches.items() if wanted.get(kind) != watch.program]:
+            with self._watches.pop(kind).sock as sock:
                 loop.remove_reader(sock)
         for kind in wanted.keys() - self._watches.keys():
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            self._watches[kind] = wanted[kind], ours
+            self._watches[kind] = _Watch(wanted[kind], ours, asyncio.Event())
             with theirs:
                 args = ["--fd", str(theirs.fileno()), "--program", json.dumps(wanted[kind])]
                 self._balancer.mover.spawner.start("omdiscd.balance.exec_watch", args, paths.LOGS / "exec-watch.log", (theirs.fileno(),))
@@ -64,6 +87,7 @@ class StepStarts:
 
     def _receive(self, kind: Kind, sock: socket.socket) -> None:
         packet, fds, _, _ = socket.recv_fds(sock, _PACKET, 1)
+        self._watches[kind].ready.set()
         if not packet:  # the program cannot be watched, so its steps move after their start
             asyncio.get_running_loop().remove_reader(sock)
         for fd in fds:

@@ -70,7 +70,7 @@ class Steps:
                 self.running |= {d.pid: d for d in self._descendants(job, before)}
         for d in before.values():
             if self.running.get(d.pid) is not d and not (d.has_left or self._is_guest(d.pid) or _exists(d)):
-                self.history.add(now, d.kind, Step(d.cpu_s, d.drag))
+                self.history.add(now, d.kind, Step(d.cpu_s, d.drag), command=d.job.command)
                 self.changed.set()
 
     def add(self, d: Descendant) -> None:
@@ -99,11 +99,14 @@ class Steps:
                 self._away[d.pid] = d
             if d.program is not None:
                 self.movable = dict([*self.movable.items(), (d.kind, d.program)][-_MAX_MOVABLE:])
+                alike = [other for other in (self.running | self._away).values() if other.kind == d.kind and not other.has_children]
+                self.history.add_unfinished(time.monotonic(), d.kind, [Step(other.cpu_s, other.drag) for other in alike])
 
     def on_agent_gone(self, pid: int, state: GuestState | None) -> None:
         """Record a step that has ended as a guest. The first steps of a job often all do."""
         if (d := self._away.pop(pid, None)) is not None and state is not None and state.start == d.start:
-            self.history.add(time.monotonic(), d.kind, Step(max(d.cpu_s, state.cpu_s), d.drag), has_stayed=False)
+            step = Step(max(d.cpu_s, state.cpu_s), d.drag)
+            self.history.add(time.monotonic(), d.kind, step, has_stayed=False, command=d.job.command)
             self.changed.set()
 
     def clear(self) -> None:

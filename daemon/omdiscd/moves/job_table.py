@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from collections.abc import Mapping
@@ -41,6 +42,8 @@ class Job(Mapped):
     replica: str = ""
     children: bool = False
     """Whether the balancer moves only its descendants."""
+    command: str = ""
+    """See :func:`command_of`."""
 
     @property
     def flags(self) -> dict[str, Any]:
@@ -51,6 +54,15 @@ class Job(Mapped):
     def has_free_steps(self) -> bool:
         """Whether the balancer may choose the nodes on which its descendants start."""
         return not (self.home or self.locked or self.save_s or self.placed)
+
+
+def command_of(pid: int, uid: int) -> str:
+    """Return a digest of the user, command line and directory of a ``mosrun``, or "" if they cannot be read."""
+    try:
+        directory = os.readlink(b"/proc/%d/cwd" % pid)
+        return hashlib.blake2b(b"\0".join([b"%d" % uid, directory, *procfs.cmdline(pid)]), digest_size=8).hexdigest()
+    except OSError:
+        return ""
 
 
 def load() -> dict[int, Job]:

@@ -26,12 +26,13 @@ from mig.messages.orders import Lock
 from mig.model import NodeInfo
 from omdiscd.balance.balancer import Balancer
 from omdiscd.balance.starts import Starts
+from omdiscd.balance.step_starts import StepStarts
 from omdiscd.events import Events
 from omdiscd.gossip.discovery import Discovery
 from omdiscd.guests.registry import Guests
 from omdiscd.load.procscan import runs
 from omdiscd.moves import nested_jobs
-from omdiscd.moves.job_table import Job
+from omdiscd.moves.job_table import Job, command_of
 from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import check_memory
@@ -53,6 +54,7 @@ class Operations:
         self.config, self.targets, self.guests, self.mover, self.jobs = config, targets, guests, mover, jobs
         self.balancer, self.events_, self.discovery, self._reload = balancer, events, discovery, reload
         self.starts = Starts(balancer)
+        self.step_starts = StepStarts(balancer, self.starts)
         self.short_jobs = ShortJobs(runs)
 
     def table(self) -> dict[str, Handler]:
@@ -169,6 +171,7 @@ class Operations:
             s.pid, procfs.stat(s.pid).start, s.uids[0], s.comm, home=flags.home, locked=flags.locked, quiet=flags.quiet, nodes=names,
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
             keep=max(0, flags.keep), queued=flags.queued, replica=flags.replica, children=flags.children,
+            command=command_of(s.pid, s.uids[0]),
         )  # fmt: skip
         if m.nested:
             place = (None if flags.home else await self._start_node(s, flags, names)) or self.targets.me()
@@ -197,6 +200,7 @@ class Operations:
         if to is not None:
             await self.jobs.start(job, to, m.link)
         self.jobs.register(job)
+        await self.step_starts.prepare(job)
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
         if job.save_s:
             answer["uncovered"] = await asyncio.to_thread(preflight.of, s.pid, is_replicated=bool(job.replica))

@@ -60,3 +60,30 @@ def test_steps_are_placed_only_while_they_are_long_and_a_whole_one_had_little_io
     past.add(0, CC, Step(1.0, 0.0))
     past.add(0, CC, Step(0.05, 0.0), has_stayed=False)
     assert past.predict_placed(0, CC) is None
+
+
+def test_running_steps_allow_placement_until_ended_ones_contradict_them():
+    past = history()
+    past.add_unfinished(0, CC, [Step(0.5, 0.0), Step(0.5, 0.0)])
+    assert past.predict_placed(0, CC) is None
+    past.add_unfinished(0, CC, [Step(0.01, 0.9), Step(0.4, 0.3), Step(0.5, 0.3), Step(0.6, 0.2)])
+    assert past.predict_placed(0, CC) == Step(0.8, 0.2)
+    assert past.predict(0, CC) is None, "the running ones are judged by their age"
+    past.add(0, CC, Step(1.0, 0.5))
+    assert past.predict_placed(0, CC) is None
+    past.add(0, CC, Step(0.05, 0.0))
+    assert past.predict_placed(0, CC) is None
+
+
+def test_a_command_that_runs_again_gets_its_own_history_back():
+    past, later = history(), 10 * MAX_AGE_S
+    for command, cpu_s in [("large", 2.0), ("small", 0.05)]:
+        for _ in range(3):
+            past.add(0, CC, Step(cpu_s, 0.0), command=command)
+    assert past.resume(later, "small") == past.resume(later, "other") == []
+    assert past.predict_placed(later, CC) is None
+    assert past.resume(later, "large") == [CC]
+    assert past.predict_placed(later, CC) == Step(2.0, 0.0)
+
+    past.add(later, CC, Step(0.05, 0.0), command="large")
+    assert past.resume(2 * later, "large") == []
