@@ -25,7 +25,7 @@ SOURCES = {
     "sandbox.so": ("sandbox/preload.c", *_CRIU_SHARED),
     "shim.so": (
         *("criu/shim.c", "criu/as_owner.c", "criu/job_control.c", "criu/epoll_files.c", "criu/passed_descriptors.c"),
-        *("criu/pipe_data.c", "criu/two_way_pipes.c", "criu/zombies.c", "criu/zombies.h", *_CRIU_SHARED),
+        *("criu/inet_sockets.c", "criu/pipe_data.c", "criu/two_way_pipes.c", "criu/zombies.c", "criu/zombies.h", *_CRIU_SHARED),
     ),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),

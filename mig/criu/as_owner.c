@@ -128,13 +128,15 @@ __attribute__((constructor)) static void note_criu_pid(void)
 	criu_pid = getpid();
 }
 
+int new_socket(int family, int type, int protocol); /* inet_sockets.c */
+
 int socket(int family, int type, int protocol)
 {
 	int is_guests = family == AF_INET || family == AF_INET6 || (family == AF_UNIX && getpid() != criu_pid);
 
 	if (!getenv("MIG_OWNER") || getenv("MIG_FAKE") || !is_guests)
-		return (int)syscall(SYS_socket, family, type, protocol);
-	return become_owner() ? switch_back((int)syscall(SYS_socket, family, type, protocol)) : -1;
+		return new_socket(family, type, protocol);
+	return become_owner() ? switch_back(new_socket(family, type, protocol)) : -1;
 }
 
 /* a system call on a unix socket, by a process that is being restored with the owner's effective IDs; CRIU's own sockets stay root's */

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from mig.messages.cell_network import PortsUsed
 from mig.messages.migration import HomesNetwork
-from mig.network import portset
+from mig.network import portset, socket_defaults
 from mig.network.groups import Memberships
 from mig.network.home_names import MOST
 from mig.network.lease import Lease
@@ -32,14 +32,15 @@ _AT_ONCE = 8
 class GuestPorts:
     """The leased and reserved ports of one guest at its home.
 
-    Leases are files in ``directory``. ``root`` says whether the guest may have ports below 1024. ``tell`` reports a failure to the user,
+    Leases are files in ``directory``. ``root`` says whether the guest may have privileged ports. ``tell`` reports a failure to the user,
     and ``doubt`` one that puts the guest's result in doubt.
     """
 
     def __init__(
         self, directory: Path, sender: Callable[[], Sender], root: bool, tell: Callable[[str], None], doubt: Callable[[str], None]
     ) -> None:
-        self._directory, self._root, self._tell, self._doubt = directory, root, tell, doubt
+        self._directory, self._tell, self._doubt = directory, tell, doubt
+        self._is_root, self._first_port = root, socket_defaults.first_unprivileged_port()
         self.kept = ReservedPorts(sender)
         self._lease: Lease | None = None
         self._wanted = 0
@@ -68,11 +69,12 @@ class GuestPorts:
 
     def may_use(self, port: int) -> bool:
         """Return whether the guest's user may bind this port."""
-        return self._root or port >= 1024
+        return self._is_root or port >= self._first_port
 
     def added_to(self, network: HomesNetwork) -> HomesNetwork:
         """Return ``network`` with this guest's ports filled in, as its cell needs it."""
         assert self._lease is not None
+        self._first_port = network.sysctls.get(socket_defaults.PORT_START, self._first_port)
         return dataclasses.replace(
             network, ports=self._lease.base, pool=portset.ranges(self._lease.lent), kept=self.kept.alone(), lost=sorted(self._lost),
             private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses),

@@ -73,6 +73,7 @@ class ChangedOptions:
         """Return the non-default options of ``s``. Must be fast, because it runs during the pause for up to 1000 sockets."""
         if (kind := s.kind) not in self._usual:
             with socket.socket(*kind) as fresh:
+                clear_v6only(fresh)
                 usual = self._all(fresh)
             self._usual[kind] = usual, b"".join(_OPTION.pack(level, name, len(value), value) for level, name, value in usual)
         usual, packed = self._usual[kind]
@@ -99,6 +100,12 @@ class ChangedOptions:
                 with contextlib.suppress(OSError):  # an older kernel
                     found.append((level, name, s.getsockopt(level, name, 16)))
         return [o for o in found if o[:2] not in _MULTICAST] if s.type == socket.SOCK_STREAM else found
+
+
+def clear_v6only(s: socket.socket) -> None:
+    """Let a new IPv6 socket serve IPv4 too. Saved options assume that, whatever ``net.ipv6.bindv6only`` is where they are read or set."""
+    if s.family == socket.AF_INET6:
+        s.setsockopt(*V6ONLY, 0)
 
 
 def of_unix(s: socket.socket) -> list[Option]:

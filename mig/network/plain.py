@@ -32,6 +32,8 @@ _SNDBUFFORCE, _RCVBUFFORCE, _MEMINFO, _BINDTOIFINDEX, _BUF_LOCK = 32, 33, 55, 62
 _HAS_TIMESTAMPS, _HAS_SACK, _HAS_SCALE, _MICROSECONDS = 1, 2, 4, 64
 _MSS, _SCALE, _SACK, _TIMESTAMPS = 2, 3, 4, 8
 """The TCP option kinds."""
+_UNSCALED = struct.pack("=II", _SCALE, 0)
+"""Undoes the window scale that connect(2) chooses, for a peer that has agreed to none."""
 _MEMORY = struct.Struct("=II4xI4xIII")
 """The fields of SO_MEMINFO: receive queue and its limit, send limit and queue, option memory, backlog."""
 _INFO = struct.Struct("=B4xBB45xI")
@@ -188,10 +190,11 @@ def make(c: Saved) -> socket.socket:
         for queue, number in ((_RECEIVED, c.received), (_SENT, c.sent)):
             put(_TCP, _QUEUE, queue)
             put(_TCP, _SEQUENCE, number)
+        options.clear_v6only(sock)
         options.put(sock, [o for o in c.options if o[:2] == options.V6ONLY], options.ALL)  # not once it has a port
         sock.bind(tuple(c.local))
         sock.connect(tuple(c.remote))  # sends no packet in repair mode
-        put(_TCP, _AGREED, c.agreed)
+        put(_TCP, _AGREED, _UNSCALED + c.agreed)
         if c.clock:
             put(_TCP, _TIMESTAMP, c.clock)
         put(_TCP, _WINDOW, c.window)

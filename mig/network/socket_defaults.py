@@ -7,8 +7,16 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from mig.kernel import procfs
+from mig.network import portset
+from mig.network.lease import POOL
 
-_NAMES = ("unix/max_dgram_qlen", "core/somaxconn", "ipv4/tcp_keepalive_time", "ipv4/tcp_keepalive_intvl", "ipv4/tcp_keepalive_probes")
+PORT_START = "ipv4/ip_unprivileged_port_start"
+_NAMES = (
+    "unix/max_dgram_qlen", "core/somaxconn", "ipv6/bindv6only", "ipv4/ip_nonlocal_bind", "ipv6/ip_nonlocal_bind",
+    "ipv4/ip_default_ttl", "ipv4/igmp_max_memberships", "ipv4/tcp_keepalive_time", "ipv4/tcp_keepalive_intvl", "ipv4/tcp_keepalive_probes",
+    "ipv4/tcp_syn_retries", "ipv4/tcp_retries2", "ipv4/tcp_fin_timeout", "ipv4/tcp_abort_on_overflow", "ipv4/tcp_stdurg",
+)  # fmt: skip
+_FIRST_EPHEMERAL = portset.ranges(POOL)[0][0]
 
 
 def read() -> dict[str, int]:
@@ -17,7 +25,15 @@ def read() -> dict[str, int]:
     for name in _NAMES:
         with contextlib.suppress(FileNotFoundError):  # a container may hide it
             found[name] = int(procfs.read(f"/proc/sys/net/{name}"))
-    return found
+    return found | {PORT_START: first_unprivileged_port()}
+
+
+def first_unprivileged_port() -> int:
+    """Return the lowest port that a user's guest may bind. The kernel does not let that exceed a cell's ephemeral ports."""
+    try:
+        return min(int(procfs.read(f"/proc/sys/net/{PORT_START}")), _FIRST_EPHEMERAL)
+    except FileNotFoundError:
+        return 1024
 
 
 def write(values: Mapping[str, int]) -> None:

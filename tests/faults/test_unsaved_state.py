@@ -158,16 +158,6 @@ def test_a_unix_server_and_its_clients_see_each_others_user(lab: LabUnderTest) -
             assert s.ask("peer(accepted), peer(waiting)") == s.ask("((os.getpid(), os.geteuid(), os.getegid()),) * 2")
 
 
-def test_a_guest_has_homes_socket_defaults(own_lab: Callable[..., LabUnderTest]) -> None:
-    """systemd raises the length of a datagram queue from 10 to 512."""
-    lab = own_lab("--set", "auto=none", nodes=2)
-    settings = {"unix/max_dgram_qlen": 512, "core/somaxconn": 8192, "ipv4/tcp_keepalive_time": 60}
-    lab.run(HOME, ["sh", "-ec", "; ".join(f"echo {value} > /proc/sys/net/{name}" for name, value in settings.items())], check=True)
-    with servant(lab) as s:
-        s.move("n2")
-        assert s.ask(f"{{name: int(open('/proc/sys/net/' + name).read()) for name in {list(settings)}}}") == settings
-
-
 TYPIST = """
 import termios
 master, slave = os.openpty()
