@@ -245,7 +245,7 @@ def test_the_holder_of_a_lock_at_home_is_not_reported_as_process_0(lab: Any) -> 
     with servant(lab, 1000) as s:
         s.do(f"import fcntl, struct; f = open('/tmp/holder-{s.pid}', 'w')")
         s.move("n2")
-        with lab.path("n1", f"/tmp/holder-{s.pid}").open("w") as held:
+        with lab.path("n1", f"/tmp/holder-{s.pid}").open("r+") as held:
             fcntl.lockf(held, fcntl.LOCK_EX)
             assert s.ask(f"struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, {WHOLE}))") == (fcntl.F_WRLCK, 0, 0, 0, 1)
         s.do("os.unlink(f.name)")

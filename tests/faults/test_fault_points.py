@@ -191,7 +191,7 @@ def test_what_a_dead_home_agent_had_taken(lab: LabUnderTest, faults: Faults, poi
     r = lab.run(HOME, ["migrate", str(pid), "n2"])
     assert faults.hit(HOME, point) and r.returncode == 4, r.stderr
     assert lab.path(HOME, f"/proc/{pid}/cgroup").read_text() == before
-    assert lab.run(HOME, ["flock", "-n", file, "true"]).returncode == 1
+    assert lab.run(HOME, f"flock -n 0 < {file}").returncode == 1
     lines = len(lab.path(HOME, file).read_text().splitlines())
     lab.wait_for(lambda: len(lab.path(HOME, file).read_text().splitlines()) > lines + 1, what="it goes on")
     assert "early" not in lab.path(HOME, file).read_text()
