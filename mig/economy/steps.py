@@ -17,8 +17,8 @@ Kind = tuple[int, str]
 
 MAX_AGE_S = 120.0
 """Seconds after its last step for which a history counts."""
-MIN_PLACED_S, MAX_PLACED_DRAG = 0.3, 0.25
-"""A shorter step takes less CPU time than the helpers of its start. One with more I/O needs the full cost model."""
+MIN_PLACED_S, MAX_PLACED_DRAG = 0.2, 0.25
+"""A shorter step takes less CPU time than home's helpers for its start. One with more I/O needs the full cost model."""
 MAX_KINDS = 256
 _MAX_PAUSE = 64
 _Key = TypeVar("_Key")
