@@ -286,6 +286,7 @@ class ProcessFacts(Mapped):
     semaphores: list[str] = field(default_factory=list)  # keys of those that it shares with processes at home (mig.semaphores)
     sandbox: Sandbox | None = None
     may_signal: list[int] | None = None  # those of ppid, pgid and sid that it may signal at home; None: not known
+    stack_limit: int | None = 0  # the highest soft RLIMIT_STACK in the tree; None: unlimited; 0: an older version
 
     @property
     def has_view(self) -> bool:

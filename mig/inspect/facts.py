@@ -5,6 +5,7 @@ This costs about a millisecond per process, plus one pass over all descriptors o
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import fcntl
 import os
@@ -125,6 +126,7 @@ def _inspect(
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         is_in_proc=any(m.cwd == "/proc" or any(f.target == "/proc" for f in m.files) for m in scene.members),
         may_signal=None if guest else [p for p in sorted({st.ppid, st.pgid, st.sid}) if p > 1 and _may_signal(status[0], p)],
+        stack_limit=_stack_limit(outer),
         reasons=sentences(found.obstacles) + cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
     )
@@ -238,6 +240,16 @@ def _mounts(pid: int) -> tuple[frozenset[int] | None, tuple[str, ...]]:
         partial = whose != "self" and os.readlink(f"/proc/{pid}/root") != "/"
         return None if partial else frozenset(number for number, _ in known), tuple(m.where for _, m in known if m.kind == "hugetlbfs")
     return None, ()
+
+
+def _stack_limit(pids: list[int]) -> int | None:
+    highest = 0
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            if (limit := procfs.soft_limit(pid, "stack size")) is None and procfs.state(pid) not in (None, "Z"):
+                return None
+            highest = max(highest, limit or 0)
+    return highest
 
 
 def _may_signal(sender: procfs.Status, pid: int) -> bool:

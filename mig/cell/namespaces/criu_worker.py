@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
@@ -18,6 +20,9 @@ from mig.criu.session import Worker
 from mig.kernel import libc, oom
 from mig.kernel.ready import readable
 
+_STACK_RANDOMIZATION = (16 << 30) + (128 << 20)
+"""Bytes by which a stack may lie lower than on a node without ASLR, and the kernel's smallest gap below it."""
+
 
 class WorkerLauncher:
     """The socket, descriptors and command line for a CRIU worker that has yet to be forked.
@@ -27,9 +32,14 @@ class WorkerLauncher:
     """
 
     def __init__(
-        self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = (), sandbox: SandboxEntry | None = None
-    ) -> None:
-        """``groups`` is the GID and supplementary groups of the tree, if all its processes belong to ``uid``."""
+        self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = (), sandbox: SandboxEntry | None = None,
+        stack_limit: int | None = 0,
+    ) -> None:  # fmt: skip
+        """``groups`` is the GID and supplementary groups of the tree, if all its processes belong to ``uid``.
+
+        ``stack_limit`` is as in :class:`mig.model.ProcessFacts`.
+        """
+        self._stack_limit = stack_limit
         self.pid = pid
         self.group = group
         self.uid = uid
@@ -71,6 +81,7 @@ class WorkerLauncher:
             os.dup2(fd, target)
         for fd in (self.theirs.fileno(), *pass_fds):
             os.set_inheritable(fd, True)
+        _leave_room_for_stack(self._stack_limit)
         os.execve(self.argv[0], self.argv, self.env)
 
     def drop(self) -> None:
@@ -96,6 +107,13 @@ class WorkerLauncher:
             worker.close()
             raise
         return worker
+
+
+def _leave_room_for_stack(limit: int | None) -> None:
+    """The guest inherits the address below which the kernel puts new mappings. An exec derives that from ``RLIMIT_STACK``."""
+    hard = resource.getrlimit(resource.RLIMIT_STACK)[1]
+    is_capped = limit is None or limit + _STACK_RANDOMIZATION > (sys.maxsize if hard == resource.RLIM_INFINITY else hard)
+    resource.setrlimit(resource.RLIMIT_STACK, (hard if is_capped else (limit or 0) + _STACK_RANDOMIZATION, hard))
 
 
 class _Process:

@@ -276,7 +276,9 @@ class Init:
     def _launch(self, layout: Ancestors) -> WorkerLauncher:
         facts = self.spec.facts
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
-        return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox)
+        return WorkerLauncher(
+            str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox, facts.stack_limit
+        )
 
     def _start_worker(self, layout: Ancestors, *, sibling: bool) -> None:
         assert self.launch is not None

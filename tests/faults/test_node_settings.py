@@ -1,7 +1,8 @@
-"""A home whose network sysctls are not the kernel's defaults."""
+"""Nodes whose settings are not the kernel's defaults."""
 
 from __future__ import annotations
 
+import ctypes
 import errno
 
 import pytest
@@ -105,3 +106,29 @@ def test_a_connection_without_window_scaling_goes_on(own_lab, count):
             client.do("upload()")
             assert s.ask("all(c.recv(1 << 20, socket.MSG_WAITALL) == bytes(range(256)) * 4096 for c in accepted)")
             assert client.ask("min(map(send_window, made))") > 4096, "the window is not misread as a scaled one"
+
+
+ADDR_NO_RANDOMIZE = 0x40000
+ROOM = """
+import ctypes, mmap
+def room_below_stack():
+    area = mmap.mmap(-1, 64 << 20)
+    stack = next(int(line.partition('-')[0], 16) for line in open('/proc/self/maps') if '[stack]' in line)
+    return stack - ctypes.addressof(ctypes.c_char.from_buffer(area)) - len(area)
+"""
+
+
+@pytest.mark.parametrize(("limit", "room"), [("unlimited", 1 << 40), (64 << 20, 63 << 30)])
+def test_new_mappings_leave_room_for_a_large_stack_without_aslr(own_lab, limit, room):
+    """Fortran programs keep their arrays there. The nodes inherit the personality, which acts like kernel.randomize_va_space = 0."""
+    personality = ctypes.CDLL(None).personality
+    before = personality(ADDR_NO_RANDOMIZE)
+    try:
+        lab = own_lab("--set", "auto=none")
+    finally:
+        personality(before)
+    with servant(lab, wrapper=["sh", "-c", f'ulimit -s {limit}; exec "$@"', "sh"]) as s:
+        s.do(ROOM)
+        for to in ("n2", "n3", "home"):
+            s.move(to)
+            assert s.ask("room_below_stack()") > room, to
