@@ -52,7 +52,7 @@
  *
  * 16. Named pipes that have had no writer yet: see fifos.c.  Pipes that are open for reading and writing: see two_way_pipes.c.
  *    The unread data of pipes: see pipe_data.c.
- *    IPV6_V6ONLY and TCP window scaling: see inet_sockets.c.
+ *    IPV6_V6ONLY, TCP window scaling and Multipath TCP: see inet_sockets.c.
  */
 #define _GNU_SOURCE
 #include <dirent.h>

@@ -12,7 +12,7 @@ import time
 
 from mig import timeouts
 from mig.kernel import netlink
-from mig.network.sockets import CLOSE_WAIT, ESTABLISHED, Diagnosed, Memory, unaccepted
+from mig.network.sockets import CLOSE_WAIT, ESTABLISHED, MPTCP, Diagnosed, Memory, unaccepted
 
 _TCP_ULP, _UDP_CORK, _UDP_ENCAP, _SO_FILTER = 31, 1, 100, 26
 _INSTRUCTION = 8
@@ -26,7 +26,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def extra_state(s: socket.socket, protocol: int) -> str:
     """Return a description of kernel state that this socket has and a restored one would silently lack, or "" if there is none."""
-    if protocol == socket.IPPROTO_TCP and (ulp := s.getsockopt(protocol, _TCP_ULP, 16).rstrip(b"\0").decode()):
+    if protocol == socket.IPPROTO_TCP and s.proto != MPTCP and (ulp := s.getsockopt(protocol, _TCP_ULP, 16).rstrip(b"\0").decode()):
         return "kernel TLS" if ulp == "tls" else f"the upper layer protocol {ulp}"
     if protocol == socket.IPPROTO_UDP and s.getsockopt(protocol, _UDP_CORK):
         return "UDP_CORK"

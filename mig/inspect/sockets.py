@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from mig.inspect import inet
 from mig.inspect.snapshot import Socket
 from mig.kernel import libc, netlink
+from mig.network.sockets import protocol_of
 
 SOCK_DIAG_BY_FAMILY = 20
 NLM_F_REQUEST, NLM_F_DUMP = 1, 0x300
@@ -139,9 +140,9 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
         except OSError:
             listening = False  # a family that cannot listen
         where = f"listening on {mine}" if listening else f"{mine} to {theirs}" if theirs else mine
-        protocol = s.getsockopt(socket.SOL_SOCKET, SO_PROTOCOL)
         if family not in (socket.AF_INET, socket.AF_INET6):
-            return Socket(family, kind, ino, where, listening, protocol=protocol)
+            return Socket(family, kind, ino, where, listening, protocol=s.getsockopt(socket.SOL_SOCKET, SO_PROTOCOL))
+        protocol = protocol_of(s)
         interface = s.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0").decode(errors="replace")
         extra = inet.extra_state(s, protocol) if kind != socket.SOCK_RAW else ""
         stalled = listening and protocol == socket.IPPROTO_TCP and inet.is_stalled(s, pid)

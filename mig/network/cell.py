@@ -229,6 +229,8 @@ def _settings(home: HomesNetwork, device: str) -> None:
     _set_sysctls(f"ipv4/conf/{device}", accept_local=1, route_localnet=1, rp_filter=0, promote_secondaries=1)
     _set_sysctls("ipv4/conf/all", rp_filter=0)
     _set_sysctls("ipv4", tcp_tw_reuse=1, ping_group_range="0 2147483647")
+    if os.path.exists("/proc/sys/net/mptcp"):
+        _set_sysctls("mptcp", enabled=0)  # such a socket cannot move, and Go falls back to TCP
     if os.path.exists("/proc/sys/net/ipv6"):
         _set_sysctls(f"ipv6/conf/{device}", accept_ra=0, accept_dad=0, addr_gen_mode=1, disable_ipv6=int(not _v6(home)))
 

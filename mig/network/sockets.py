@@ -21,6 +21,8 @@ REPAIR, REPAIR_OFF = 19, -1
 """The TCP_REPAIR socket option, and the value that leaves repair mode without sending a window probe."""
 RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """The level and number of IP_RECVERR and IPV6_RECVERR."""
+MPTCP = 262
+_V6ONLY, _FREEBIND = (socket.IPPROTO_IPV6, socket.IPV6_V6ONLY), (socket.IPPROTO_IP, 15)
 _SO_PEERNAME, _SO_PROTOCOL, _SO_MEMINFO = 28, 38, 55
 _MEMORY = struct.Struct("=I16xII4xI")
 _MAPPED = "::ffff:"
@@ -104,6 +106,20 @@ class Inet:
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, 1)
             libc.disconnect(self.sock.fileno())
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
+
+
+def protocol_of(s: socket.socket) -> int:
+    """Return the protocol with which an Internet socket is restored. Raises ``OSError``.
+
+    A Multipath TCP listener, as Go makes them, becomes a TCP listener, to which its clients fall back.
+    """
+    protocol = s.getsockopt(socket.SOL_SOCKET, _SO_PROTOCOL)
+    if protocol == MPTCP and s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+        with contextlib.suppress(OSError):  # an older kernel does not tell these options
+            s.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+            s.getsockopt(*(_V6ONLY if s.family == socket.AF_INET6 else _FREEBIND))
+            return socket.IPPROTO_TCP
+    return protocol
 
 
 def unread(s: socket.socket) -> int:
@@ -212,7 +228,7 @@ def _copy(pid: int, fd: int, on_unix: OnUnix | None = None) -> Inet | None:
     except OSError:  # the number is that of something else now
         os.close(copy)
         raise
-    if sock.family in (socket.AF_INET, socket.AF_INET6) and (name := _PROTOCOLS.get(sock.getsockopt(socket.SOL_SOCKET, _SO_PROTOCOL))):
+    if sock.family in (socket.AF_INET, socket.AF_INET6) and (name := _PROTOCOLS.get(protocol_of(sock))):
         return Inet(sock, name, pid, fd)
     with sock:
         if on_unix is not None and sock.family == socket.AF_UNIX:

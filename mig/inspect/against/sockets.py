@@ -12,7 +12,8 @@ from mig.inspect.snapshot import Member, OpenFile, Socket, TreeSnapshot
 
 _CARRIED = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
 INET_TYPES = {int(socket.SOCK_STREAM): "TCP", int(socket.SOCK_DGRAM): "UDP", int(socket.SOCK_RAW): "raw"}
-PROTOCOLS = {1: "ping", 58: "ping", 132: "SCTP", 136: "UDP-Lite", 262: "Multipath TCP"}
+_MPTCP = 262
+PROTOCOLS = {1: "ping", 58: "ping", 132: "SCTP", 136: "UDP-Lite", _MPTCP: "Multipath TCP"}
 FAMILIES = {16: "a netlink", 17: "a packet", 29: "a CAN bus", 31: "a bluetooth", 38: "a kernel crypto", 40: "a vsock", 44: "an XDP"}
 
 KINDS = {
@@ -21,6 +22,12 @@ KINDS = {
         "close it, or run it at home",
         "TCP and UDP sockets move with the process, and its traffic still leaves from home. Other sockets do not, nor does one bound to "
         "a network interface.",
+    ),
+    "multipath-tcp": Kind(
+        "{who} has {what} open as {fd}",
+        "start a Go program with GODEBUG=multipathtcp=0 or on a host (mosrun -b); run another at home",
+        "CRIU cannot save Multipath TCP. A listener, as Go makes them since version 1.24, moves as a TCP listener if the kernel tells "
+        "its options. A cell has the protocol turned off, so Go uses TCP there.",
     ),
     "socket-state": Kind(
         "{who} has {what} open as {fd}, with {other}",
@@ -108,7 +115,7 @@ def _inet(scene: TreeSnapshot, m: Member, f: OpenFile, s: Socket) -> Iterator[Ob
     kind = INET_TYPES.get(s.type, "network") if s.type == socket.SOCK_RAW or is_in_network(f) else PROTOCOLS.get(s.protocol, "network")
     what = f"a {kind} socket{f' ({s.where})' if s.where else ''}"
     if not is_in_network(f):
-        yield Obstacle("inet-socket", m, what, fd=f.fd)
+        yield Obstacle("multipath-tcp" if s.protocol == _MPTCP else "inet-socket", m, what, fd=f.fd)
     elif s.device:
         yield Obstacle("inet-socket", m, f"{what} bound to {s.device}", fd=f.fd)
     elif s.extra:

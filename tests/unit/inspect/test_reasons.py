@@ -86,6 +86,7 @@ FILES = [
     ("inet-socket", OpenFile(3, "socket:[9]", socket=Socket(socket.AF_INET, socket.SOCK_STREAM, 9, protocol=socket.IPPROTO_SCTP)), {}),
     ("inet-socket", OpenFile(3, "socket:[9]", socket=Socket(socket.AF_INET6, socket.SOCK_RAW, 9, protocol=58)), {}),
     ("inet-socket", OpenFile(3, "socket:[9]", socket=replace(TCP, device="eth1")), {}),
+    ("multipath-tcp", OpenFile(3, "socket:[9]", socket=replace(TCP, protocol=262)), {}),
     ("socket-state", OpenFile(3, "socket:[9]", socket=replace(TCP, extra="kernel TLS")), {}),
     ("unaccepted", OpenFile(3, "socket:[9]", socket=replace(TCP, listening=True, stalled=True)), {}),
     ("deleted-special", OpenFile(3, "/tmp/x (deleted)", mode=CHR, rdev=os.makedev(1, 3)), {}),
