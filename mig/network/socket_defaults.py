@@ -14,8 +14,9 @@ PORT_START = "ipv4/ip_unprivileged_port_start"
 _NAMES = (
     "unix/max_dgram_qlen", "core/somaxconn", "ipv6/bindv6only", "ipv4/ip_nonlocal_bind", "ipv6/ip_nonlocal_bind",
     "ipv4/ip_default_ttl", "ipv4/igmp_max_memberships", "ipv4/tcp_keepalive_time", "ipv4/tcp_keepalive_intvl", "ipv4/tcp_keepalive_probes",
-    "ipv4/tcp_syn_retries", "ipv4/tcp_retries2", "ipv4/tcp_fin_timeout", "ipv4/tcp_abort_on_overflow", "ipv4/tcp_stdurg",
+    "ipv4/tcp_syn_retries", "ipv4/tcp_fin_timeout", "ipv4/tcp_abort_on_overflow", "ipv4/tcp_stdurg",
 )  # fmt: skip
+"""Not ``tcp_retries2``: a low value would let an outage between host and home end the guest's connections."""
 _FIRST_EPHEMERAL = portset.ranges(POOL)[0][0]
 
 
