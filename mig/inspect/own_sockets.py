@@ -13,8 +13,11 @@ import re
 from mig import paths
 from mig.kernel import procfs
 
-KNOWN = re.compile(r"/pymp-[^/]+/listener-[^/]+$")
-"""Sockets of Python's multiprocessing (forkserver, managers, listeners), in a directory that only their own user can enter."""
+KNOWN = re.compile(r"/pymp-[^/]+/(listener|sock)-[^/]+$")
+"""Sockets of Python's multiprocessing (forkserver, managers, listeners), in a directory that only their own user can enter.
+
+Current releases name them ``sock-``.
+"""
 
 
 def declare(pid: int) -> None:

@@ -186,6 +186,12 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
     assert [label for label in lenient + strict if is_enforced(label)] == strict
 
 
+@pytest.mark.parametrize("name", ["listener-k2v_0x1q", "sock-d1d57334ead5"])
+def test_the_sockets_of_multiprocessing_need_no_declaration(name: str) -> None:
+    assert with_file(unix(listening=True, bound=True, where=f"/tmp/pymp-_zqhl090/{name}")) == []
+    assert with_file(unix(listening=True, bound=True, where=f"/tmp/{name}")) == ["unix-listener"]
+
+
 def test_every_kind_has_a_case_here() -> None:
     tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {*sessions.KINDS, "asker", "sysv-object", "shared-directory", "exit-signal"}
     # the others are found in real processes: tests/kernel/inspect/test_device_numbers.py and test_sandboxes.py
