@@ -53,8 +53,7 @@ def with_lost_sigchld(cores: Mapping[int, Any], tree: Iterable[Any]) -> list[int
     return [
         tid
         for process in tree
-        for tid in process.threads
-        if tid != process.pid
-        and any(pending.siginfo[0] == signal.SIGCHLD for pending in cores[tid].thread_core.signals_p.signals)
+        for tid in process.threads[1:]  # the first is the main thread, and uninitialized for a zombie
+        if any(pending.siginfo[0] == signal.SIGCHLD for pending in cores[tid].thread_core.signals_p.signals)
         and cores[process.pid].tc.sigactions[signal.SIGCHLD - 1].sigaction in (signal.SIG_DFL, signal.SIG_IGN)
     ]
