@@ -164,7 +164,7 @@ def test_a_lock_that_only_a_mapping_holds_prevents_the_move(lab: Any) -> None:
             s.do("with open('/dev/shm/kept') as f: fcntl.flock(f, fcntl.LOCK_EX); at = libc.mmap(None, 1, 1, 2, f.fileno(), None)")
             r = lab.run("n1", ["migrate", str(s.pid), to], 1000)
             assert r.returncode == 4 and "it has closed /dev/shm/kept" in r.stderr
-            assert lab.run("n1", "flock -n /dev/shm/kept true").returncode == 1
+            assert lab.run("n1", "flock -n 0 < /dev/shm/kept").returncode == 1
             s.do("libc.munmap(ctypes.c_void_p(at), 1)")
             s.move(to)
     lab.run("n1", "rm /dev/shm/kept", check=True)

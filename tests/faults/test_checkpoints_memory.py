@@ -193,7 +193,7 @@ def test_record_locks_need_all_memory_first(lab: LabUnderTest) -> None:
         kill(lab, "n2", "mig-cell")
         assert started_again(lab, s.pid)["mode"] == "full"
         assert s.ask("hash(bytes(bytearray(big))) == h")
-        other = "import fcntl; fcntl.lockf(open('/var/tmp/locked', 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        other = "import fcntl; fcntl.lockf(open('/var/tmp/locked', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
         assert "BlockingIOError" in lab.run(HOME, ["python3", "-c", other]).stderr
 
 

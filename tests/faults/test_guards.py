@@ -78,7 +78,8 @@ def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Ex
     assert job.running() != [HOME]
     lab.heal(HOME)
     lab.wait_for(lambda: job.has_been(HOME, "guard", "taken over"), "home knows")
-    lab.path(GUARD, f"/var/lib/mig/guards/{job.name}/files/tree{job.directory}.shared").write_text("job\n")
+    with lab.path(GUARD, f"/var/lib/mig/guards/{job.name}/files/tree{job.directory}.shared").open("r+") as shared:
+        shared.truncate(shared.write("job\n"))
     job.let_end_there()
     home_has_all(lab, job, expected)
     r = lab.wait_for(lambda: job.result, "its caller hears of its end")

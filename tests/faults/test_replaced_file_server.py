@@ -78,7 +78,7 @@ def test_a_stored_guest_is_told_that_its_locks_were_free(pool: LabUnderTest) -> 
         assert state.result() == "stored"
         kill_server(pool)
         back_on_n2(pool, s.pid)
-        assert pool.run(HOME, "flock -n /var/tmp/locked true").returncode == 1
+        assert pool.run(HOME, "flock -n 0 < /var/tmp/locked").returncode == 1
         assert s.end() == 0 and "its file locks were free" in s.last_words()
 
 
