@@ -7,8 +7,10 @@ The addresses are those of the other nodes, which run sshd and have :data:`DATA`
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
+import resource
 import shlex
 import socket
 import subprocess
@@ -25,7 +27,7 @@ DATA = Path("/var/tmp/away")
 PLACES = HOME, FIRST, GUEST, SSH = "at home", "first guest", "guest", "ssh + sshfs"
 """The first guest starts its helpers and has empty caches. The next one finds them standing by."""
 FARMS = ONE_NODE, BEST, AGAIN, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun -b again", "mosrun make", "parallel --sshlogin"
-"""In each round, BEST follows about a minute without guests, which ends their standby and caches. AGAIN follows it at once."""
+"""BEST and BALANCED find no helpers on standby, and so no caches. AGAIN follows BEST at once."""
 CROWDS = PLAIN, POOLED = "without the pool", "under mosrun"
 CROWD = 6
 """The number of jobs of one kind that run at once."""
@@ -38,6 +40,7 @@ GROWTH = "time, s", "tenfold, s", "helpers, MiB", "tenfold, MiB"
 _PEAKS = "for pid in $(pgrep -x 'mig-(standby|agent|keeper|fileserver|relay)'); do grep VmHWM /proc/$pid/status; done; true"
 JOBS_PER_NODE = 2
 _IDLE_PIPES = 10
+_PROBED = 8  # extra functions in the compile that measures their cost
 _UNSIZED = 4  # the first workloads, which do not grow with a Size
 _SETTLE_S = 0.3  # a guest's helpers clean up after it, and would compete with the next run
 
@@ -54,15 +57,22 @@ class Size(NamedTuple):
     files: int
     idle: int
     trees: int = 1
+    compile_s: float = 1.0
 
 
-SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256, 1000, 300), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4, 20, 3)}
+SIZES = {
+    "full": Size(3, 24, "linux", 20_000, 200, 256, 1000, 300),
+    "quick": Size(1, 3, "linux/netfilter", 200, 5, 4, 20, 3, compile_s=0),
+}
 
 _CXX = """#include <algorithm>
 #include <iostream>
 #include <map>
 #include <vector>
 int main() { std::map<int, std::vector<int>> m; m[1].push_back(2); std::cout << m.size(); }
+"""
+_FUNCTION = """struct TNAME { int x; bool operator<(TNAME other) const { return x < other.x; } };
+int NAME(std::vector<TNAME> v) { std::sort(v.begin(), v.end()); std::map<TNAME, int> m; for (auto t : v) m[t]++; return m.size(); }
 """
 _C = """#include <math.h>
 #include <pthread.h>
@@ -120,10 +130,11 @@ def _time(argv: list[str]) -> float:
     return took
 
 
-def _end_standby() -> None:
-    """Make this user's idle agents exit, by giving each a job and killing that."""
+def _end_standby(hosts: tuple[str, ...] = ("n2",)) -> None:
+    """Make this user's idle agents for ``hosts`` exit, by giving each a job and killing that."""
+    turns = itertools.cycle(hosts)
     while subprocess.run(["pgrep", "-x", standby.NAME], stdout=subprocess.DEVNULL, check=False).returncode == 0:
-        argv = ["mosrun", "-N", "n2", "sh", "-c", "echo; exec sleep 60"]
+        argv = ["mosrun", "-N", next(turns), "sh", "-c", "echo; exec sleep 60"]
         with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as job:
             assert job.stdout is not None
             job.stdout.readline()
@@ -235,30 +246,53 @@ def _check_started_away() -> None:
         sys.exit("a job could not be moved to n2 and ran at home")
 
 
-def measure_farm(size: Size, hosts: list[str]) -> Times:
+def _source(functions: int) -> str:
+    return _CXX + "".join(_FUNCTION.replace("NAME", f"f{i}") for i in range(functions))
+
+
+def _compile_s(functions: int) -> float:
+    """Return the CPU seconds of the fastest of three compiles of a file with that many extra functions."""
+    Path("probe.cc").write_text(_source(functions))
+    used = [sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])]
+    for _ in range(3):
+        subprocess.run(["g++", "-O2", "-c", "probe.cc"], check=True)
+        used.append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]))
+    return min(after - before for before, after in itertools.pairwise(used))
+
+
+def measure_farms(size: Size, hosts: list[str]) -> Times:
+    """Time the build with files that take a CPU second each on this machine, and with the smallest file if that takes less."""
+    least = _compile_s(0)
+    each = (_compile_s(_PROBED) - least) / _PROBED
+    amounts = dict.fromkeys((max(0, round((size.compile_s - least) / each)), 0))
+    return {f"{size.sources} compiles of {_compile_s(n):.2f} s": _time_farm(size, hosts, _source(n)) for n in amounts}
+
+
+def _time_farm(size: Size, hosts: list[str], source: str) -> dict[str, list[float]]:
     """Time a build of independent C++ files on this node alone and spread over it and ``hosts`` in each way, in interleaved rounds."""
     names = [f"f{i}" for i in range(size.sources)]
     for name in names:
-        Path(f"{name}.cc").write_text(_CXX)
+        Path(f"{name}.cc").write_text(source)
     Path("Makefile").write_text(f"CXXFLAGS = -O2\nall: {' '.join(f'{name}.o' for name in names)}\n")
     make = ["make", "-s", f"-j{JOBS_PER_NODE * (len(hosts) + 1)}"]
     logins = ["--will-cite", f"-j{JOBS_PER_NODE}", "--sshlogin", ",".join([":", *hosts]), "--workdir", str(DATA)]
     commands = {
-        ONE_NODE: make,
+        ONE_NODE: ["make", "-s", f"-j{JOBS_PER_NODE}"],  # more jobs would slow it down, and inflate the speedups
         BEST: [*make, "CXX=mosrun -b g++"],
         AGAIN: [*make, "CXX=mosrun -b g++"],
         BALANCED: ["mosrun", *make],
         PARALLEL: ["parallel", *logins, "g++ -O2 -c -o {}.o {}.cc", ":::", *names],
     }
-    _time(["make", "-s", "f0.o"])  # reads the compiler and the headers into the page cache
     found: dict[str, list[float]] = {way: [] for way in commands}
     for way, argv in [*commands.items()] * size.rounds:
         for built in Path().glob("*.o"):
             built.unlink()
+        if way in (BEST, BALANCED):
+            _end_standby(("n2", "n3"))
         found[way].append(_time(argv))
         if len({Path(f"{name}.o").stat().st_size for name in names}) > 2:  # the size depends only on the length of the name
             sys.exit(f"{way}: the object files differ in size")
-    return {f"{size.sources} compiles": found}
+    return found
 
 
 def main() -> None:
@@ -266,7 +300,7 @@ def main() -> None:
     part, size, *hosts = sys.argv[1:]
     os.chdir(DATA)
     if part == "farm":
-        found = measure_farm(SIZES[size], hosts)
+        found = measure_farms(SIZES[size], hosts)
     elif part == "growth":
         found = measure_growth(SIZES[size], hosts[0])
     elif part == "crowd":
