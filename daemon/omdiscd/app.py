@@ -110,6 +110,7 @@ class Daemon:
         seeds = config.known_nodes() if cluster else []
         self.pool = Pool(info, seeds, timing, random.Random(), clock())
         self.discovery = Discovery(self.pool, seal, bindings, me=self.me, changed=self._node_changed)
+        self.discovery.on_readdressed = self._try_publishing_peers
         self.netwatch = NetWatch(config, self.discovery, interfaces or list(config.interfaces), self._request_restart)
         self.restarting = False
         """Whether omdiscd is stopping in order to re-execute itself."""
@@ -264,6 +265,10 @@ class Daemon:
             async with paced(1):
                 self._publish_peers()
 
+    def _try_publishing_peers(self) -> None:
+        with contextlib.suppress(OSError):  # _keep_publishing_peers retries, and logs the error
+            self._publish_peers()
+
     def _publish_peers(self) -> None:
         """Publish the certificates, addresses and timeout factors learned from gossip to all helpers on this node."""
         # a node that got another id has two records with one certificate, and the last one counts
@@ -318,8 +323,7 @@ class Daemon:
     def _node_changed(self, c: Changed) -> None:
         n = c.node
         outcome = "rebooted" if c.rebooted else c.state
-        with contextlib.suppress(OSError):  # _keep_publishing_peers retries, and logs the error
-            self._publish_peers()
+        self._try_publishing_peers()
         self.events.add("node", to=n.name, addr=n.addr, outcome=outcome, reason=f"was {c.before}" if c.before else "new")
         if c.rebooted or c.state in ("alive", "dead", "left"):
             self._spawn(self.guests.tell_agents(n, c.state))

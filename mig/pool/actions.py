@@ -42,3 +42,5 @@ class Actions:
     sends: list[Send] = field(default_factory=list)
     changes: list[Changed] = field(default_factory=list)
     knocks: list[Knock] = field(default_factory=list)
+    is_readdressed: bool = False
+    """Whether the address at which a known node is reached may have changed."""

@@ -134,6 +134,7 @@ class Members:
         if r.state == "left" and old is None:
             return
         news = r.incarnation > (t.incarnations[r.id] if old else -1)
+        out.is_readdressed |= old is not None and (old.addr != r.addr or r.id in t.elsewhere)
         t.put(r)
         if is_record_of(r, t.incarnations[r.id]):
             self.wanted.got(r.id)

@@ -139,7 +139,7 @@ class Pool:
         for r in m.records:
             self.members.record(now, r, out)
         self._heard = now
-        self.table.heard(m.sender, source[0])
+        out.is_readdressed |= self.table.heard(m.sender, source[0])
         if m.sender == self.me.id and source[0].partition("%")[0] != self.me.addr:
             self.members.clash = source[0]
         if m.sender == self.me.id:

@@ -91,17 +91,19 @@ class Table:
         assert r is not None
         return dataclasses.replace(r, addr=self.elsewhere[node]) if node in self.elsewhere else r
 
-    def heard(self, node: int, addr: str) -> None:
-        """Record that a datagram from ``node`` came from ``addr``.
+    def heard(self, node: int, addr: str) -> bool:
+        """Record that a datagram from ``node`` came from ``addr``, and return whether that changes its :meth:`address`.
 
         A node's advertised address may be unreachable for us. If the node listens on all addresses and is not known to be alive,
         ``addr`` is used instead.
         """
         r = self.records[node] if node < len(self.records) else None
+        before = self.elsewhere.get(node)
         if r is None or addr == r.addr:
             self.elsewhere.pop(node, None)
         elif r.everywhere and self.states[node] != ALIVE and "%" not in addr:
             self.elsewhere[node] = addr
+        return self.elsewhere.get(node) != before
 
     def put(self, r: NodeInfo) -> None:
         """Store a node's first or newer record."""

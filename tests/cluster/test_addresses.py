@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from mig import paths
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import Servant, migrate, servant, where
@@ -27,6 +28,7 @@ def readdress(lab: LabUnderTest, node: str, last: int) -> str:
 def is_seen(lab: LabUnderTest, node: str, addr: str, by: str = "n3") -> None:
     """The node ``by`` knows where ``node`` is now."""
     lab.wait_for(lambda: seen(lab, node, by) == addr, f"{by} sees {node} at {addr}")
+    assert by == node or f'"{addr}"' in lab.path(by, f"{paths.TRUST}/addresses.json").read_text(), "its helpers know it too"
 
 
 def let_addresses_change(lab: LabUnderTest) -> None:

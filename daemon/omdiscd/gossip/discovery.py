@@ -59,6 +59,8 @@ class Discovery:
         self.pool, self.seal, self.bindings, self._me, self._changed = pool, seal, bindings, me, changed
         self._sockets = [GossipSockets(w, pool.me.port, self.received) for w in bindings]
         self.advertised = AdvertisedAddress()
+        self.on_readdressed: Callable[[], None] = lambda: None
+        """Called when another node's address has changed."""
         self.rejected = 0
         """Number of datagrams rejected as sealed with another key, damaged or replayed."""
         self.strangers = Strangers()
@@ -230,6 +232,8 @@ class Discovery:
     def _apply(self, outcome: Actions) -> None:
         for s in outcome.sends:
             self._send(s)
+        if outcome.is_readdressed:
+            self.on_readdressed()
         for c in outcome.changes:
             self._changed(c)
         for k in outcome.knocks:
