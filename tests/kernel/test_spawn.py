@@ -17,6 +17,7 @@ from omdiscd.guests.forkserver import ForkServer
 
 from mig import timeouts
 from mig.kernel import procfs
+from mig.kernel.ready import readable
 from tests.support.waiting import some
 
 SAYS = """
@@ -185,6 +186,27 @@ def test_a_helper_of_the_nursery(module: Path, tmp_path: Path) -> None:
             os.close(pidfd)
             os.close(r)
         assert "on purpose" in (tmp_path / "log").read_text()
+
+    with_nursery(life)
+
+
+def test_a_fork_that_reads_a_pending_exit_report_keeps_the_server(module: Path, tmp_path: Path) -> None:
+    (module / "sleeps.py").write_text("import time\ndef main(): time.sleep(1000)\n")
+
+    async def life(b: Born) -> None:
+        await b.ready()
+        server = b.server.pid
+        with open(tmp_path / "log", "ab") as out:
+            first, pidfd = b.server.fork("sleeps", [], (), dict(os.environ), out.fileno())
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            os.close(pidfd)
+            readable(b.server._sock)
+            await asyncio.sleep(0)  # the loop has queued the socket's reader behind this task
+            _, pidfd = b.server.fork("sleeps", [], (), dict(os.environ), out.fileno())
+        await b.until(lambda: first in b.told)
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        os.close(pidfd)
+        assert b.server.pid == server
 
     with_nursery(life)
 

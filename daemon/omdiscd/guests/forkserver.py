@@ -35,6 +35,7 @@ from mig.cpu import features
 from mig.criu import validate
 from mig.kernel import libc
 from mig.kernel.fullio import write_all
+from mig.kernel.ready import readable
 from mig.messages import message
 from mig.messages.forkserver import NEWS, Ended, Fork, Forked, Ready
 from mig.messages.message import M, Message, fields
@@ -159,6 +160,8 @@ class ForkServer:
 
     def _on_readable(self) -> None:
         assert self._sock is not None
+        if not readable(self._sock, seconds=0):  # :meth:`fork` has read it since the loop polled
+            return
         try:
             self._handle(_recv(self._sock, *NEWS)[0])
         except (OSError, EOFError):
