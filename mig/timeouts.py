@@ -236,6 +236,8 @@ memory.
 """
 CONVERSION_EXEC = Work(20.0)
 """Timeout for the exec within the conversion into a deputy."""
+KILLED = Silence(5.0)
+"""Timeout for a host to confirm that SIGKILL has ended a guest. The guest's parent waits that long."""
 DEPUTY = Work(5.0)
 """Timeout for the deputy's first message. In a conversion it restarts while the deputy is starved."""
 DEPUTY_REACHES = Work(10.0)

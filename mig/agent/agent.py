@@ -14,7 +14,7 @@ import time
 from functools import partial
 from typing import NamedTuple
 
-from mig import faults, job_stderr, losses, wire
+from mig import faults, job_stderr, losses, timeouts, wire
 from mig.agent import cgroups, keeper_link
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -35,6 +35,7 @@ from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
 from mig.agent.resources.services import Services
+from mig.agent.signal_barrier import SignalBarrier
 from mig.agent.signals import SignalForwarder, to_message
 from mig.agent.split.parts import Parts
 from mig.agent.split.relatives import Relatives
@@ -87,6 +88,8 @@ class Agent:
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
+        self._barrier = SignalBarrier(g, self.keepers, lambda: [self.signals, self.children])
+        self.deputy.watch = self._barrier.watch
         self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(
             g, self.keepers.send, self._move, lambda: self.moves.order, lambda: self.requests.is_checkpointed, self._notify
@@ -149,8 +152,10 @@ class Agent:
         self.externals.close()
         self.services.close()
         self.keepers.close()
+        self._barrier.close()
         self.deputy.close()
         await self.resources.stop(park=self._parked_listener is not None and self._has_exited_in_first_cell())
+        self.deputy.release_exit()
         g.watchers.close()
         await short_writes.wait_for_background()
         if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
@@ -168,6 +173,7 @@ class Agent:
                 self.moves.answer(instruction)
             case lc.SendSignals():
                 self.checkpoints.on_signals_sent()
+                self._barrier.trigger()
                 self.signals.flush()
                 self.children.flush()
             case lc.DropKeepers(kill=kill):
@@ -193,6 +199,7 @@ class Agent:
                 self.supervisor.on_exit()
             case lc.Quit():
                 asyncio.get_running_loop().call_later(_LAST_MESSAGES_S, self._done.set)
+                asyncio.get_running_loop().call_later(timeouts.DEPUTY(), self.deputy.release_exit)  # a cleanup may wait for the deputy
                 if self.requests.may_stand_by and self._has_exited_in_first_cell():  # now, before the keeper opens its spares
                     self._parked_listener = self.keepers.listener.park()
 
@@ -365,6 +372,7 @@ class Agent:
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
         k.delivers_origins, k.rescans, k.keeps_datagrams = bool(m.origins), bool(m.rescans), bool(m.keeps_datagrams)
+        k.confirms_signals = bool(m.confirms_signals)
         self.moves.on_arrival(k.epoch, m.proxied)
         k.prints = bool(m.prints)
         self.children.on_running(k.epoch)

@@ -16,6 +16,7 @@ from mig import paths, timeouts
 from mig.agent.children import spawn
 from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
+from mig.agent.exit_latch import ExitLatch
 from mig.agent.move import held_memory
 from mig.deputy import link, pending_signals, release_locks
 from mig.deputy.convert import Deputy, DeputyError
@@ -29,7 +30,7 @@ from mig.messages.children import ChildSignal
 from mig.migration import robust_locks, starter
 from mig.model import ProcessId
 from mig.network import sockets
-from mig.tasks import wait_for
+from mig.tasks import Tasks, wait_for
 
 if TYPE_CHECKING:
     from mig.agent.move.home_source import HomeSource
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _NO_DEATH_SIGNAL = 157, libc.PR_SET_PDEATHSIG, 0  # prctl
+_ORDERING_CALLS = (47,), (72,), (56, 0x10F00), (60,), (233,)
+"""recvmsg, fcntl, clone of a thread, exit and epoll_ctl: what a deputy needs for the exit latch and the signal barrier."""
 
 
 class DeputyHandle:
@@ -58,9 +61,13 @@ class DeputyHandle:
         """Called with the root's wait status before the deputy exits, and with whether other processes live on."""
         self.before_replacing: Callable[[list[int]], Awaitable[None]] | None = None
         """Called with the originals of the guest's children before their last signals are collected."""
+        self.watch: Callable[[DeputyLink], None] = lambda deputy: None
+        """Adds a deputy to the signal barrier."""
+        self._may_watch = False
         self.warn: Callable[[str], None] = log.warning
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
+        self._latch, self._tasks = ExitLatch(pid), Tasks()
         self._early_stop = 0  # the signal that has stopped the guest before we had its deputy
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
         self._members: held_memory.HeldMembers | None = None  # of the tree that left home, while their memory is served
@@ -96,6 +103,7 @@ class DeputyHandle:
             for fd in [*(fd for fd, _ in fifo.named(self.pid)), *sockets.descriptors(self.pid)]:
                 self._deputy.close_descriptor(fd)  # the agent has them, until the guest is at home again
             source.leave_group()
+            self._tasks.spawn(self._order_events(holds_exit=True))
             if self._early_stop:
                 self._deputy.stop(self._early_stop)
         except (MigError, OSError) as e:
@@ -114,11 +122,12 @@ class DeputyHandle:
             for fd in served:
                 os.close(fd)
 
-    def adopt(self, deputy: Deputy) -> None:
-        """Take over the deputy that the process had as the child of another guest."""
+    def adopt(self, deputy: Deputy, *, holds_exit: bool = False) -> None:
+        """Take over the deputy that the process had as the child of another guest. ``holds_exit``: its real parent is at home."""
         self._in_place.set()
         try:
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
+            self._tasks.spawn(self._order_events(holds_exit=holds_exit))
             if self._early_stop:
                 self._deputy.stop(self._early_stop)
         except ProcessLookupError:
@@ -129,7 +138,24 @@ class DeputyHandle:
         """After the commit of a start by exec, have the ``mosrun`` behind ``link`` become the deputy."""
         with open(paths.libexec() / "deputy", "rb", buffering=0) as program, contextlib.suppress(ConnectionError):  # it was killed
             socket.send_fds(link, [starter.DEPUTY], [program.fileno()])  # atomic: a packet
-        self.adopt(Deputy(self.pid, link.dup(), -1))
+        self.adopt(Deputy(self.pid, link.dup(), -1), holds_exit=True)
+
+    async def _order_events(self, *, holds_exit: bool) -> None:
+        """Add the deputy to the signal barrier, and with ``holds_exit`` set its exit latch."""
+        try:
+            is_filtered = procfs.has_own_filter(self.pid)
+            self._may_watch = not is_filtered or await asyncio.to_thread(spawn.filters_allow, self.pid, *_ORDERING_CALLS)
+            if self._may_watch and (deputy := self.link) is not None:
+                self.watch(deputy)
+                if holds_exit:
+                    await deputy.hold_exit(self._latch)
+        except OSError as e:
+            log.info("the deputy has no exit latch: %r", e)
+            self._latch.release()
+
+    def release_exit(self) -> None:
+        """Let the parent reap the deputy once it has exited (:mod:`mig.agent.exit_latch`). Idempotent."""
+        self._latch.release()
 
     async def _convert(self, source: HomeSource, holds: bool, title: str | None) -> Deputy:
         """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""
@@ -250,6 +276,7 @@ class DeputyHandle:
         """Make the deputy exit with this wait status, and return its successor, which holds none of its files.  Raises ``OSError``."""
         if (deputy := self.link) is None:
             raise ProcessLookupError("it has no deputy")
+        self.release_exit()
         held = list(procfs.descriptors(self.pid))
         if self.is_stopped():  # the root was killed while it was stopped
             deputy.kill(signal.SIGCONT)
@@ -259,6 +286,8 @@ class DeputyHandle:
         self.pid = successor.pid
         for fd in held:
             deputy.close_descriptor(fd)
+        if self._may_watch:
+            self.watch(deputy)
         return successor
 
     async def end(self, status: int) -> None:
@@ -285,6 +314,7 @@ class DeputyHandle:
 
     def close(self) -> None:
         """Close the link without ending the deputy."""
+        self._tasks.cancel()
         if self._deputy is not None:
             self._deputy.close()
 

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 
 from mig import timeouts
+from mig.agent.exit_latch import ExitLatch
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
 from mig.kernel import pidfd, procfs, syscalls
@@ -75,7 +76,9 @@ class DeputyLink:
         self._title = b"", b""
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
-        self._unsent: deque[bytes] = deque()
+        self._signalfd = -1
+        self._on_killed: Callable[[], None] | None = None
+        self._unsent: deque[tuple[bytes, list[int]]] = deque()
         """Packets that wait for buffer space: the socket holds a few hundred, and a server has thousands of descriptors to close."""
         self._all_sent = asyncio.Event()
         self._all_sent.set()
@@ -87,6 +90,32 @@ class DeputyLink:
         self._leads = os.getsid(deputy.pid) == deputy.pid
         self._loop.add_reader(self._sock, self._readable)
         self._loop.add_reader(self._pidfd, self._ended)
+
+    async def hold_exit(self, latch: ExitLatch) -> None:
+        """Set ``latch``, and report the deputy's death in place of the pidfd. Raises ``OSError``."""
+        if await latch.hold(lambda end: self._send(link.latch_packet(), end)):
+            self._ended()
+        else:
+            latch.release()
+
+    def watch_signals(self, epoll: int, signalfd: int, key: int, on_killed: Callable[[], None]) -> None:
+        """Have the deputy add ``signalfd`` to ``epoll``, and take ownership of the former. Raises ``OSError``.
+
+        ``on_killed`` is called if the deputy dies without our order, because :meth:`close` then removes that event from ``epoll``.
+        """
+        self._on_killed = on_killed
+        if self.is_watched:
+            os.close(self._signalfd)
+        self._signalfd = signalfd
+        self._send(link.watch_packet(key), epoll, signalfd)
+
+    @property
+    def is_watched(self) -> bool:
+        return self._signalfd >= 0
+
+    @property
+    def is_closed(self) -> bool:
+        return self._sock.fileno() < 0
 
     def _readable(self) -> None:
         while True:
@@ -146,31 +175,47 @@ class DeputyLink:
             self.gone.set()
             self._loop.remove_reader(self._pidfd)
             self._loop.remove_reader(self._sock)
+            if self._on_killed is not None:
+                self._on_killed()
             self.on_death()
 
-    def _send(self, packet: bytes) -> None:
-        self._unsent.append(packet)
+    def _send(self, packet: bytes, *fds: int) -> None:
+        """Queue a packet, and after it one with a duplicate of each descriptor."""
+        with contextlib.ExitStack() as stack:
+            copies = []
+            for fd in fds:
+                copies.append(os.dup(fd))
+                stack.callback(os.close, copies[-1])
+            stack.pop_all()
+        self._unsent.extend([(packet, []), *((b"-", [fd]) for fd in copies)])
         if self._all_sent.is_set():
             self._flush()
 
     def _flush(self) -> None:
         try:
             while self._unsent:
-                self._sock.send(self._unsent[0])
-                self._unsent.popleft()
+                packet, fds = self._unsent[0]
+                socket.send_fds(self._sock, [packet], fds)  # atomic: a packet
+                self._drop_unsent(1)
         except BlockingIOError:
             self._all_sent.clear()
             self._loop.add_writer(self._sock, self._flush)
             return
         except OSError as e:
             log.info("the deputy %d does not answer: %s", self.deputy.pid, e)
-            self._unsent.clear()
+            self._drop_unsent(len(self._unsent))
         if not self._all_sent.is_set():
             self._loop.remove_writer(self._sock)
             self._all_sent.set()
 
+    def _drop_unsent(self, count: int) -> None:
+        for _ in range(count):
+            for fd in self._unsent.popleft()[1]:
+                os.close(fd)
+
     def end(self, status: int) -> None:
         """Make the deputy exit with this wait status."""
+        self._on_killed = None
         self._send(link.exit_packet(status))
 
     async def hand_over(self, status: int) -> ProcessId:
@@ -309,5 +354,9 @@ class DeputyLink:
                 self._loop.remove_reader(f)
                 self._loop.remove_writer(f)
         self._all_sent.set()
+        self._drop_unsent(len(self._unsent))
         self._sock.close()
         os.close(self._pidfd)
+        if self.is_watched:
+            os.close(self._signalfd)
+            self._signalfd = -1

@@ -22,6 +22,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 
@@ -47,6 +48,8 @@ from mig.messages.message import Message, read
 from mig.os_errors import explain_exception, failure, shortage
 from mig.sandbox.view import View
 from mig.trust import links, listening, relay_control
+
+_RELEASE_S = 0.1
 
 
 class ClientListener:
@@ -95,10 +98,12 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Serve(guest=guest):
             server.guest = Guest.from_map(guest.to_map())
             return f.GuestKnown()
-        case f.Share(pid=pid, fds=fds, leaving=leaving):
+        case f.Share(pid=pid, fds=fds, leaving=leaving, has_exited=has_exited):
             if leaving:
                 _claim_numbers(server, leaving)
             server.descriptions.take(pid, fds)
+            if has_exited:
+                _wait_for_inherited(server)
             if fds:
                 server.guest_locks.start_worker()
             if server.is_view:
@@ -184,6 +189,16 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Quit():
             return f.Bye()
     raise BadInput(f"the file server has no operation {m.get('op')!r}")
+
+
+def _wait_for_inherited(server: HomeServer) -> None:
+    """Wait for the RELEASE of each inherited file that is open for writing, which close(2) does not. Until then it cannot be executed."""
+    deadline = time.monotonic() + _RELEASE_S
+    while time.monotonic() < deadline:
+        files = [file for mount in server.mounts() if not mount.fenced for file in list(mount.handles.files.values())]
+        if not any(file.inherited >= 0 and file.flags & os.O_ACCMODE for file in files):
+            return
+        time.sleep(0.0005)
 
 
 def _claim_numbers(server: HomeServer, pids: list[int]) -> None:

@@ -87,7 +87,7 @@ class Keepers:
                 if self._links.get(k.epoch) is not k:
                     break  # the link was dropped while this message was in flight
                 await self._dispatch(k, m)
-        k.close()
+        await k.finish()
         # An aborted move and its retry have the same epoch.  The end of the first one's link, which may be noticed late, means nothing.
         if self._links.get(k.epoch) is k:
             del self._links[k.epoch]

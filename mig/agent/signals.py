@@ -72,8 +72,16 @@ class SignalForwarder:
         """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""
         while True:
             await poll(self._needs_sigstop, POLL_S)
-            if self._needs_sigstop() and (deputy := self._deputy.link) is not None and deputy.poll_sigstop():
-                self._send(home.Signal(sig=int(signal.SIGSTOP)))
+            self.forward_stops()
+
+    def forward_stops(self) -> None:
+        """Forward SIGSTOP if the deputy has got one."""
+        if self._needs_sigstop() and (deputy := self._deputy.link) is not None and deputy.poll_sigstop():
+            self._send(home.Signal(sig=int(signal.SIGSTOP)))
+
+    @property
+    def has_queued_signals(self) -> bool:
+        return bool(self._queued)
 
     def _needs_sigstop(self) -> bool:
         life = self._guest.life

@@ -9,6 +9,8 @@ import os
 import signal
 import time
 
+from mig import timeouts
+from mig.cell.children.held_pipes import HeldPipes
 from mig.cell.children.signals import parents_first
 from mig.cell.namespaces.cell import Cell
 from mig.cell.overdue_waits import OverdueWaits
@@ -37,13 +39,17 @@ class Guest:
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
         self.has_parent = True
         """False once the placeholder for its parent has exited (:mod:`mig.cell.children.parent_exit`)."""
+        self.is_killed = False
+        """Whether :meth:`kill_all` was called, after which the cgroups cannot serve another guest."""
         self.warnings: list[str] = []
         self.waits = OverdueWaits()
+        self.held_pipes = HeldPipes(self.pids)
         self._resumed_by = 0.0
         self._signalled_at: float | None = None
 
-    def note_signal(self, at: float | None) -> None:
-        """Note the reading of home's signal clock that has come with a signal."""
+    def note_signal(self, at: float | None, *, more: bool = False) -> None:
+        """Note a signal from home, just before its delivery. For the arguments, see :class:`mig.messages.home.Signal`."""
+        self.held_pipes.begin(timeouts.DEPUTY() if more else 0)
         if at is not None:
             self._signalled_at = at
 
@@ -64,6 +70,14 @@ class Guest:
             if (part := self.part) is not None:
                 found = sorted({*found, *part.procs()})
         return found
+
+    def kill_all(self) -> None:
+        """Send SIGKILL to all guest processes, and leave the cell running."""
+        self.is_killed = True
+        self.cell.guest_cgroup.begin_to_kill()
+        with contextlib.suppress(FileNotFoundError):  # the split has just ended
+            if (part := self.part) is not None:
+                part.begin_to_kill()
 
     def orphans(self) -> list[int]:
         """Return the host PIDs of the guest's processes, other than its root, whose parent is the cell's init."""
@@ -137,6 +151,7 @@ class Guest:
 
     def kill(self, pid: int, sig: int, origin: Origin | None, *, reaches_parts: bool = False) -> None:
         """Send a signal in the name of ``origin`` to the process with the host PID ``pid``. Raises ``ProcessLookupError``."""
+        self.held_pipes.hold(pid, sig)
         if origin is not None and sig not in (signal.SIGKILL, signal.SIGSTOP) and (reaches_parts or not is_reverse_deputy(pid)):
             uid = self.cell.spec.facts.uid
             if uid and {*procfs.status(pid).uids} != {uid}:  # a user can forge a deputy's report, and must not fool a set-user-ID program

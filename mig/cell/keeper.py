@@ -108,24 +108,31 @@ class Keeper(RunningKeeper):
                 self._tasks.spawn(self.tell_agent(home.Stopped(sig=self._stop_signal, serial=serial)))
 
         if serial is not None:
-            self._direct_signals.forward(lambda: None, 0, 0, partial(note, serial))
+            self._after_signals(partial(note, serial))
+
+    def _after_signals(self, call: Callable[[], object]) -> None:
+        self._direct_signals.forward(lambda: None, 0, 0, call)
 
     async def _handle_agent_message(self, m: wire.Map) -> None:
         match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
-            case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at, serial=serial):
-                self.guest.note_signal(at)
+            case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at, serial=serial, more=more):
                 await self.guest.wait_until_resumed()
+                self.guest.note_signal(at, more=bool(more))
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
                 self._acknowledge(serial, None, sig)
+            case home.ConfirmSignals():
+                self._after_signals(lambda: self._tasks.spawn(self.tell_agent(home.SignalsConfirmed())))
+            case home.NoMoreSignals():
+                self._after_signals(self.guest.held_pipes.release)
             case home.Print() as warnings:
                 self._tasks.spawn(self._print(warnings))
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:
-                self.guest.note_signal(sent.at)
                 await self.guest.wait_until_resumed()
+                self.guest.note_signal(sent.at, more=bool(sent.more))
                 if sent.parent_death and (wanted := self.tracers.parent_death) and not (sig := wanted.latest(self.guest, sig)):
                     log.info("the parent-death signal was cancelled")
                 elif self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
@@ -140,6 +147,9 @@ class Keeper(RunningKeeper):
                 if pid_range.first:
                     self.tracers.add_own(PidRange(pid_range.first, pid_range.last))
                 self.children.take_range(pid_range)
+            case home.Kill(writes_back=True) if self.mode == "remote" and not self.holding:
+                self.guest.kill_all()
+                self.network.interrupt_drain()  # its root may have exited already
             case home.Kill():
                 self.over.set()
             case cell_setup.Elsewhere():

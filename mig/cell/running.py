@@ -125,6 +125,7 @@ class RunningKeeper(DestinationKeeper):
         runs = home.Running(
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, origins=True,
             no_network=self._no_network or None, orders_output=True, rescans=True, keeps_datagrams=True, prints=True, holds_opens=True,
+            confirms_signals=True,
         )  # fmt: skip
         await self.tell_agent(runs)
         for notice in self.notices:
@@ -166,9 +167,10 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
         self._direct_signals.close()
+        self.guest.held_pipes.release()
         self.services.close()
         self.semaphores.close()
-        if self._has_exited and self.request.mount is not None and not self._no_network:
+        if self._has_exited and self.request.mount is not None and not (self._no_network or self.guest.is_killed):
             os.eventfd_write(self._unwatch, 1)
             self.parked = self.prepared.park()
         else:
@@ -210,7 +212,7 @@ class RunningKeeper(DestinationKeeper):
                 await self.proxies.finish()
             if self.mode == "remote" and not self.proxies.has_channels:  # else home has to acknowledge their end
                 await self.agent.sync()  # the timeouts below must not expire in an outage
-            at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
+            at = await self._last_positions(closes=self.older_home is None)
             if self.mode == "remote" and not pending.munmap_waits():
                 await self._wait_for_write_back()
             await self.tracers.size_limits.check()
@@ -224,7 +226,7 @@ class RunningKeeper(DestinationKeeper):
             if self.older_home is not None:
                 status = await self.older_home.print_at_exit(status)
                 await self.proxies.finish()
-                at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}  # after the warnings in a file
+                at = await self._last_positions(closes=True)  # after the warnings in a file
             await reach(Fault.BEFORE_EXIT)
             self._has_exited = True  # first: home may close its connections before this task runs again
             await self.tell_agent(home.Exit(status=status, positions=at, unaware=self.proxies.unaware(), aware=self.proxies.aware()))
@@ -235,6 +237,9 @@ class RunningKeeper(DestinationKeeper):
             name, crashed = self.node.name, self.criu_crash.possible
             why = f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed"
             await self._report_lost(self.criu_crash.injector_killed() or why)
+
+    async def _last_positions(self, *, closes: bool) -> dict[int, int]:
+        return await asyncio.to_thread(self.positions.read, closes=closes) if self.positions is not None else {}
 
     async def _follow_root(self) -> int | None:
         """Report the root's stops until it exits, and return its wait status; None if it was lost or has moved on."""
@@ -344,8 +349,9 @@ class RunningKeeper(DestinationKeeper):
         self._direct_signals.flush()
         if self._survivors is not None:
             self._survivors.flush()
-            if HomesPart.from_map(order.request).root_group is None:
-                raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
+        self.guest.held_pipes.release()
+        if self._survivors is not None and HomesPart.from_map(order.request).root_group is None:
+            raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
 
     async def _report(self) -> None:
         if self.request.start is not None:

@@ -1,7 +1,7 @@
 /* The deputy: the program that a migrated process runs at home, under its original pid.
  *
  * It is started by execveat() inside of the process itself, so it has that process's pid, parent, process group, session, terminal,
- * descriptors, and a signal mask of "all blocked".  It has no libc, no heap, no threads and no policy: one poll loop over a signalfd
+ * descriptors, and a signal mask of "all blocked".  It has no libc, no heap and no policy: one poll loop over a signalfd
  * and a SOCK_SEQPACKET link, whose other end is the home agent's.  x86-64.
  *
  * A child deputy is the same program, started by spawn.c for a child of the guest.  It exits when its link closes.
@@ -17,6 +17,8 @@
  *                       N take the name and arguments in the next packet      G join process group a (see join_group)
  *                       F fork a successor, answer with F (a = its pid, or -errno), and end as wait status a says
  *                       P cancel the signal at our parent's death
+ *                       L create the thread of the exit latch, with the socket that comes with the next packet
+ *                       W add the signalfd in the packet after the next to the epoll set in the next, with the key b
  *                       T unless we are a successor, take the name in data (16 bytes), and any arguments after it
  * The layout is mirrored in link.py. */
 
@@ -26,13 +28,15 @@
 enum { /* system calls; a sandbox may forbid those for connections and children, and is not asked for them then */
 	CLOSE = 3, POLL = 7, SETITIMER = 38, SENDTO = 44, WAIT4 = 61,
 	RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160, SIGNALFD4 = 289,
-	SOCKET = 41, CONNECT = 42, SENDMSG = 46, DUP2 = 33, CLONE = 56, FCNTL = 72,
+	SOCKET = 41, CONNECT = 42, SENDMSG = 46, DUP2 = 33, CLONE = 56, FCNTL = 72, EPOLL_CTL = 233,
 };
 enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_CLOEXEC = 02000000 };
 enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
 enum { SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
 enum { PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_MM = 35, PR_SET_MM_MAP = 14, PR_SET_CHILD_SUBREAPER = 36 };
 enum { COMM_BYTES = 16, MAX_ARGS = 32768 };
+enum { EXIT = 60, THREAD_FLAGS = 0x10f00 }; /* CLONE_THREAD, and the sharing of memory, directories, descriptors and handlers */
+enum { EPOLL_CTL_ADD = 1 };
 enum { WNOHANG = 1, WALL = 0x40000000, ECONNRESET = 104 };
 
 struct pollfd { int fd; short events, revents; };
@@ -41,7 +45,7 @@ struct siginfo { int signo, err, code, rest[29]; }; /* struct signalfd_siginfo, 
 
 struct mm_map { char *code[2], *data[2], *brk[2], *stack, *args[2], *env[2], *auxv; int auxv_size, exe_fd; }; /* struct prctl_mm_map */
 
-static int link_fd;
+static int link_fd, latch_fd = -1;
 static struct mm_map layout;
 static char program_name[COMM_BYTES]; /* a seccomp filter may forbid PR_GET_NAME */
 
@@ -127,6 +131,43 @@ static void run_spawner(void)
 	}
 	sc(CLOSE, program, 0, 0, 0);
 	sc(CLOSE, link, 0, 0, 0);
+}
+
+/* Create a thread that exits at the socket's end of file, and report it there (mig/agent/exit_latch.py).  It never touches the stack. */
+static void create_latch(void)
+{
+	static char byte;
+	int given = receive_descriptor(link_fd, &byte, 1);
+	L tid = CLONE;
+
+	latch_fd = sc(FCNTL, given, F_DUPFD_CLOEXEC, 3, 0); /* a closed standard error must stay closed */
+	sc(CLOSE, given, 0, 0, 0);
+	if (latch_fd < 0)
+		return;
+	asm volatile("syscall; test %%eax, %%eax; jnz 1f;" /* the thread's result, 0, is the number of read */
+		     "mov %k[fd], %%edi; mov %[byte], %%rsi; mov $1, %%edx; syscall;"
+		     "mov %[exit], %%eax; xor %%edi, %%edi; syscall; 1:"
+		     : "+a"(tid)
+		     : "D"((L)THREAD_FLAGS), "S"(0L), "d"(0L), [fd] "r"(latch_fd), [byte] "r"(&byte), [exit] "i"(EXIT)
+		     : "rcx", "r11", "memory");
+	if (tid > 0) {
+		sc6(SENDTO, latch_fd, (L) "L", 1, MSG_NOSIGNAL, 0, 0);
+	} else {
+		sc(CLOSE, latch_fd, 0, 0, 0);
+		latch_fd = -1;
+	}
+}
+
+/* Make each signal to us an event in the agent's epoll set (mig/relay/signal_order.c).  A signalfd follows whoever adds it. */
+static void watch_signals(L key)
+{
+	static char byte;
+	int set = receive_descriptor(link_fd, &byte, 1), signals = receive_descriptor(link_fd, &byte, 1);
+	unsigned event[3] = { POLLIN | 1U << 31, key, key >> 32 }; /* struct epoll_event, with EPOLLET */
+
+	sc(EPOLL_CTL, set, EPOLL_CTL_ADD, signals, (L)event);
+	sc(CLOSE, set, 0, 0, 0);
+	sc(CLOSE, signals, 0, 0, 0);
 }
 
 /* Show this name in /proc, and these arguments if there are any.  Unlike the other options of PR_SET_MM, this one needs no capability. */
@@ -247,7 +288,7 @@ __attribute__((used)) void deputy(L *sp)
 			} else if (order.op == 'K')
 				unacknowledged -= unacknowledged > 0;
 			else if (order.op == 'C') {
-				if (order.a != link_fd && order.a != fds[0].fd)
+				if (order.a != link_fd && order.a != fds[0].fd && order.a != latch_fd)
 					sc(CLOSE, order.a, 0, 0, 0);
 			} else if (order.op == 'R')
 				reap(); /* the holder of our old memory ends without a signal */
@@ -257,6 +298,10 @@ __attribute__((used)) void deputy(L *sp)
 				connect(order.a, order.b, order.data, size - 16);
 			else if (order.op == 'S')
 				run_spawner();
+			else if (order.op == 'L')
+				create_latch();
+			else if (order.op == 'W')
+				watch_signals(order.b);
 			else if (order.op == 'N')
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
 			else if (order.op == 'T' && !is_successor)

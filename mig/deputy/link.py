@@ -122,6 +122,16 @@ def spawn_packet() -> bytes:
     return HEAD.pack(b"S", 0, 0)
 
 
+def latch_packet() -> bytes:
+    """Build the request to create the thread of :mod:`mig.agent.exit_latch`. The next packet must carry its socket."""
+    return HEAD.pack(b"L", 0, 0)
+
+
+def watch_packet(key: int) -> bytes:
+    """Build the request to add a signalfd to an epoll set, with this key. The next two packets must carry the set and the signalfd."""
+    return HEAD.pack(b"W", 0, key)
+
+
 def rename_packet() -> bytes:
     """Build the request that a child deputy take the name in the next packet, a :func:`name_packet`."""
     return HEAD.pack(b"N", 0, 0)

@@ -55,7 +55,7 @@ from mig.messages.file_server import Original
 from mig.model import HeldLock
 from mig.os_errors import failure, shortage
 from mig.sandbox import mount_table
-from mig.trust import listening
+from mig.trust import listening, relay_control
 from mig.trust.links import Resumed
 from mig.trust.rejected_peers import Strangers
 
@@ -213,6 +213,7 @@ class HomeServer:
             try:
                 s.sendall(p.ACCEPTED)
                 if kind == p.REQUESTS:
+                    relay_control.mark_replies(s)
                     Channel(s, self.groups, MountRights(self, mount, source), mount).run(self.sharing.blocked.receives)
                 else:
                     mount.invalidator.run(s)

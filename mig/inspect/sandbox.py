@@ -37,8 +37,8 @@ BY = {
     NO_NAMESPACES: "a limit on user namespaces (bwrap --disable-userns)",
 }  # fmt: skip
 _DEPUTY = ((0,), (3,), (7,), (13,), (14,), (38,), (39,), (44,), (61,), (62,), (127,), (128,), (157, 15), (157, 36), (160,), (231,), (289,))
-"""The calls of mig/deputy/deputy.c: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill, rt_sigpending,
-rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""
+"""The calls that every deputy makes: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill,
+rt_sigpending, rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""
 _STOP_TIMEOUT_S = 5
 """Timeout in seconds for the probed thread to stop."""
 _WRITE_S = 0.3

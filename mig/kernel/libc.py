@@ -194,6 +194,13 @@ def pdeathsig(sig: int = signal.SIGKILL) -> None:
     prctl(PR_SET_PDEATHSIG, int(sig))
 
 
+def signalfd() -> int:
+    """Return a close-on-exec signalfd for all signals. Raises ``OSError``."""
+    if (fd := int(_libc.signalfd(-1, b"\xff" * 128, os.O_CLOEXEC))) < 0:
+        oserror("signalfd")
+    return fd
+
+
 def set_name(name: str) -> None:
     """Set the calling thread's ``comm`` name, truncated to 15 bytes."""
     b = ctypes.create_string_buffer(os.fsencode(name)[:15])

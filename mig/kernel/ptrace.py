@@ -47,6 +47,8 @@ WALL = 0x40000000  # __WALL: wait4 also for threads and for children without an 
 U64 = (1 << 64) - 1
 ALL_SIGNALS = U64
 STOP_SIGNALS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+HARMLESS_SIGNALS = {signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH, signal.SIGCONT, *STOP_SIGNALS}
+"""Those that do not end a process by default."""
 NO_SYSCALL = U64  # orig_rax -1: the kernel does no restart fix-up for these registers
 SYSCALL_STOP = signal.SIGTRAP | 0x80
 USER_CS_64 = 0x33

@@ -1,4 +1,4 @@
-"""Create inotify instances and fanotify groups on the quotas of user IDs that no account has.
+"""Create inotify instances, fanotify groups and epoll sets on the quotas of user IDs that no account has.
 
 The kernel charges them, and their watches, to the creator's effective UID. On root's quota, a guest that walks a large tree would leave no
 watches for systemd and other services, and some dozen guests no fanotify group.
@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import select
 from collections.abc import Callable
 
 from mig.kernel import libc, syscalls
@@ -37,6 +38,16 @@ def create(call: str, *flags: int) -> int:
             if ctypes.get_errno() != errno.EMFILE:
                 libc.oserror(call)
     raise OSError(errno.EMFILE, f"{call}: {os.strerror(errno.EMFILE)}")
+
+
+def create_epoll() -> select.epoll:
+    """Return an epoll set that a user's process may get. Its watches are charged to the creator's real UID. Raises ``OSError``."""
+    uid = os.getuid()
+    _libc.syscall(_NR_SETRESUID, _UIDS[0], -1, -1)
+    try:
+        return select.epoll()
+    finally:
+        _libc.syscall(_NR_SETRESUID, uid, -1, -1)
 
 
 def _switch(to: int, undo: Callable[..., object]) -> bool:

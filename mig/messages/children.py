@@ -106,6 +106,8 @@ class ChildSignal(Message, op="child signal", by="the agent"):
     """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
     serial: int | None = None
     """For SIGSTOP and SIGCONT: see :mod:`mig.agent.stop_reports`."""
+    more: bool | None = None
+    """Other deputies may report the same signal, until ``no more signals``."""
     parent_death: bool | None = None
     """It is the root's parent-death signal, which the root may have changed or cancelled meanwhile."""
 

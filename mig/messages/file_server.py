@@ -84,6 +84,8 @@ class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """The agent's descriptor for each file, by index in the guest's facts."""
     leaving: list[int] | None = None
     """Before the guest's first move: its processes, whose open files keep their inode numbers."""
+    has_exited: bool | None = None
+    """After the guest's exit: answer when its host has released the previous ones that were open for writing."""
 
 
 @record(frozen=True, kw_only=True)

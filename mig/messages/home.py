@@ -97,6 +97,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether the keeper loses no datagrams in a move, or warns if it does."""
     holds_opens: bool | None = None
     """Whether an open that works only at home stays frozen after a failed move, and fails when ``stand still`` ends."""
+    confirms_signals: bool | None = None
+    """Whether the keeper understands ``confirm signals`` and ``no more signals``."""
 
 
 @record(frozen=True, kw_only=True)
@@ -227,6 +229,16 @@ class Print(Message, op="print", by="the agent", answered=(Printed,)):
 
 
 @record(frozen=True, kw_only=True)
+class SignalsConfirmed(Message, op="signals confirmed", by="the keeper"):
+    """The answer to ``confirm signals``."""
+
+
+@record(frozen=True, kw_only=True)
+class ConfirmSignals(Message, op="confirm signals", by="the agent", answered=(SignalsConfirmed,)):
+    """Answer once the earlier signals are delivered. Home holds the guest's input meanwhile."""
+
+
+@record(frozen=True, kw_only=True)
 class Successor(Message, op="successor", by="the agent"):
     """Home has dealt with the root's exit."""
 
@@ -338,11 +350,21 @@ class Signal(Message, op="signal", by="the agent"):
     """The reading of home's signal clock, in seconds (:mod:`mig.agent.children.signal_clock`)."""
     serial: int | None = None
     """For SIGSTOP and SIGCONT: see :mod:`mig.agent.stop_reports`."""
+    more: bool | None = None
+    """Other deputies may report the same signal, until ``no more signals``."""
+
+
+@record(frozen=True, kw_only=True)
+class NoMoreSignals(Message, op="no more signals", by="the agent"):
+    """All deputies have reported their signals (:mod:`mig.cell.children.held_pipes`)."""
 
 
 @record(frozen=True, kw_only=True)
 class Kill(Message, op="kill", by="the agent"):
     """Kill the guest."""
+
+    writes_back: bool | None = None
+    """Deliver its dirty pages and last output first, as after any other signal. An older keeper discards them."""
 
 
 @record(frozen=True, kw_only=True)
@@ -479,5 +501,5 @@ QUESTIONS = (
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, departure.Move, departure.Save, Look, Offer, Mapped, Dying, StandStill, AskBound,
-    Network, InUse, Datagram, Unit, Caller, Successor, Print,
+    Network, InUse, Datagram, Unit, Caller, Successor, Print, ConfirmSignals, NoMoreSignals,
 )  # fmt: skip

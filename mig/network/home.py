@@ -221,6 +221,12 @@ class HomeNetwork:
         if self._wires is not None:
             self._drops.check_queues(self._wires.guest, self._wires.wait)
 
+    def release_ports(self) -> None:
+        """Release all ports of the exited guest, whose data has been delivered."""
+        if len(self._kept):
+            self._kept.close()
+            self._sync()
+
     def wants(self, epoch: int, count: int) -> None:
         """Handle a cell's request for ``count`` ephemeral ports. The cell gets a reply even if no port is free."""
         if epoch == self._present and self._away:

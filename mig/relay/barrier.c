@@ -108,6 +108,11 @@ void barrier_input(struct conn *c)
 		barrier_hold(c);
 }
 
+int barrier_holds_keeper(void)
+{
+	return keepers_ticket > answered;
+}
+
 int barrier_timeout(void)
 {
 	if (asked != answered && now_ms() - asked_at >= TIMEOUT_MS)

@@ -17,6 +17,8 @@
  *   'Q'       Write that tunnel's byte counts (carried in struct conn) to the descriptor. Nothing is written if it has ended.
  *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
+ *   'V'       The descriptors are a socket to the owner and an epoll set. Input and file replies wait for earlier signals (signal_order.c).
+ *   'J'       The file server's connection with that number carries replies to requests.
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
  *   'Y'       The descriptors are detached mounts of the host's /usr and, optionally, /opt (local_copies.c).
@@ -63,7 +65,7 @@ struct order {
 };
 
 enum { DESCRIPTORS = 4 };
-enum { BARRIER_EVENT = 1, ORDER_EVENT }; /* the epoll data of those two sockets; 0 is the control socket's, and all others point to a connection */
+enum { BARRIER_EVENT = 1, ORDER_EVENT, SIGNAL_EVENT }; /* the epoll data of those sockets; 0 is the control socket's, and all others point to a connection */
 enum { PLAIN_EVENT = 1, OFFLOAD_EVENT = 2 }; /* flags in such a pointer */
 
 SSL_CTX *context;
@@ -86,6 +88,7 @@ static void prepare(const char *path)
 		die("no TLS");
 	lasting_prepare();
 	busy_poll_prepare();
+	signal_order_prepare();
 	ERR_clear_error();
 	if (!confine())
 		die("cannot drop privileges");
@@ -287,6 +290,12 @@ static int handle_command(void)
 			c->dead = 1;
 		return 1;
 	}
+	if (order.what == 'J') {
+		struct conn *c = find_conn(order.number);
+		if (c)
+			c->carries_replies = 1;
+		return 1;
+	}
 	if (order.what == 'O') {
 		behind_start();
 		return 1;
@@ -347,6 +356,11 @@ static int handle_command(void)
 	if (order.what == 'G' && given == 3) {
 		output_order_connect(fds, order.number);
 		add_socket(fds[0], ORDER_EVENT);
+		return 1;
+	}
+	if (order.what == 'V' && given == 2) {
+		signal_order_connect(fds[0], fds[1]);
+		add_socket(fds[0], SIGNAL_EVENT);
 		return 1;
 	}
 	if (order.what == 'W' && given == 3) {
@@ -442,7 +456,7 @@ static void serve(void)
 	if (epoll < 0 || epoll_ctl(epoll, EPOLL_CTL_ADD, control, &e))
 		die("epoll");
 	while (control >= 0 || all) {
-		int again = 0, overdue = barrier_timeout();
+		int again = 0, overdue = sooner(barrier_timeout(), signal_order_timeout());
 		for (struct conn *c = all; c; c = c->next) {
 			int own = own_timeout(c);
 			again |= c->again;
@@ -453,6 +467,10 @@ static void serve(void)
 		for (int i = 0; i < n; i++) {
 			if (events[i].data.u64 == BARRIER_EVENT) {
 				barrier_receive();
+				continue;
+			}
+			if (events[i].data.u64 == SIGNAL_EVENT) {
+				signal_order_receive();
 				continue;
 			}
 			if (events[i].data.u64 == ORDER_EVENT) {

@@ -63,6 +63,9 @@ struct conn {
 	int accepted;             /* the peer has opened it */
 	int holds_on_demand;      /* its data passes the barrier only at the owner's command */
 	uint64_t ticket;          /* nothing new is sent until the barrier (input or output) has reached this ticket; 0: not held */
+	uint64_t signal_ticket;   /* likewise, until the keeper has delivered earlier signals (signal_order.c) */
+	long signal_held_at;      /* since when */
+	int carries_replies;      /* it is one of the file server's for requests */
 	uint64_t release_mark;    /* likewise, until home has freed the locks of the files closed before it (release_order.c) */
 	int ignores_releases;     /* its data never waits for that */
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */
@@ -92,6 +95,8 @@ long now_ms(void);
 
 /* transfer.c */
 int would_block(void);
+int waits_at_barrier(const struct conn *c);
+int sooner(int a, int b); /* the shorter of two timeouts, of which -1 is none */
 int owner_closed(struct conn *c);
 int own_timeout(struct conn *c);
 void report_handshake(struct conn *c, int what, const char *text);
@@ -154,6 +159,14 @@ void barrier_receive(void);         /* that socket is readable */
 void barrier_input(struct conn *c); /* data or EOF was just read from the owner */
 void barrier_hold(struct conn *c);  /* hold the connection if a change at home may be pending */
 int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
+int barrier_holds_keeper(void);     /* whether a message to the keeper waits for an invalidation */
+
+/* signal_order.c */
+void signal_order_prepare(void);                  /* call before the relay is confined */
+void signal_order_connect(int socket, int epoll); /* take ownership of the socket to the agent, and of the deputies' epoll set */
+void signal_order_receive(void);                  /* that socket is readable */
+void signal_order_input(struct conn *c);          /* data or EOF was just read from the owner or its file server */
+int signal_order_timeout(void);                   /* release overdue replies; returns the milliseconds until the next call, or -1 */
 
 /* behind.c and queue.c */
 void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */

@@ -155,7 +155,7 @@ int lasting_send(struct conn *c)
 			if (held_up(c, tls_write(c, l->word, l->word_size)))
 				break;
 			l->word_size = 0;
-		} else if (l->at < b->to && (l->left_out || !(c->ticket || c->release_mark))) {
+		} else if (l->at < b->to && (l->left_out || !waits_at_barrier(c))) {
 			if (!l->left_out)
 				l->left_out = frame_at(c, l->at);
 			int n = tls_write(c, b->data + l->at, l->left_out);

@@ -61,7 +61,12 @@ static void plain_is_full(struct conn *c, int full)
 	}
 }
 
-static int sooner(int a, int b)
+int waits_at_barrier(const struct conn *c)
+{
+	return c->ticket || c->signal_ticket || c->release_mark;
+}
+
+int sooner(int a, int b)
 {
 	return a < 0 || (b >= 0 && b < a) ? b : a;
 }
@@ -126,6 +131,7 @@ static int read_plain(struct conn *c)
 	else
 		return offload_has_frames(c);
 	barrier_input(c);
+	signal_order_input(c);
 	behind_output(c);
 	release_order_output(c);
 	return 1;
@@ -134,7 +140,7 @@ static int read_plain(struct conn *c)
 static int upwards(struct conn *c)
 {
 	struct buffer *b = &c->up;
-	int moved = read_plain(c), is_held = c->ticket || c->release_mark;
+	int moved = read_plain(c), is_held = waits_at_barrier(c);
 	if (c->lasting)
 		moved |= lasting_send(c);
 	while (!c->lasting && b->from < b->to && !c->broken && !is_held) {

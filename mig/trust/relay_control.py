@@ -22,6 +22,7 @@ _TUN, _QUEUE, _PAUSE, _RESUME, _COUNT = b"T", b"N", b"P", b"R", b"Q"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
 _IGNORE_RELEASES, _RELEASED, _LOCAL_COPIES = b"U", b"K", b"Y"
+_SIGNAL_ORDER, _REPLIES = b"V", b"J"
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
 _PACKETS = struct.Struct("=QcBHHxx")
@@ -153,6 +154,19 @@ def hold_next(ours: socket.socket) -> None:
     with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
         if _relay is not None:
             _relay.control.send(_ORDER.pack(number_of(ours), _HOLD))
+
+
+def order_signals(tickets: int, deputies: int) -> None:
+    """Make our relay hold input when the epoll set ``deputies`` has an event (:mod:`mig.agent.signal_barrier`). Raises ``OSError``."""
+    with _lock:
+        socket.send_fds(_running().control, [_ORDER.pack(0, _SIGNAL_ORDER)], [tickets, deputies])  # atomic: a packet
+
+
+def mark_replies(ours: socket.socket) -> None:
+    """Tell the agent's relay that this file server answers requests on ``ours``, so that the replies wait for earlier signals."""
+    if _borrowed is not None:
+        with contextlib.suppress(ConnectionError):  # it has died
+            _borrowed.send(_ORDER.pack(number_of(ours), _REPLIES))  # atomic: a packet
 
 
 def hand_over(conn: socket.socket, role: bytes) -> socket.socket:

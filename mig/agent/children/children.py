@@ -28,6 +28,7 @@ from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Life, Root
 from mig.deputy.convert import Deputy
 from mig.kernel import procfs
+from mig.kernel.ptrace import HARMLESS_SIGNALS
 from mig.messages import children, home
 from mig.messages.children import AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
@@ -62,6 +63,10 @@ class Children:
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
         self._deputies = ChildDeputies(self, guest.tasks)
         self.signal_clock = self._deputies.clock
+        self.signal_clock.on_collected = self._on_collected
+        self._holding: KeeperLink | None = None
+        """The keeper that waits for ``no more signals``."""
+        self._is_collected = False
         self.reservations = Reservations(self.report_and_warn)
         self._epoch = 0
         """The epoch of the latest scan."""
@@ -368,6 +373,10 @@ class Children:
         """See :class:`mig.agent.children.deputies.Owner`."""
         return self._deputy.link
 
+    def watch(self, deputy: DeputyLink) -> None:
+        """See :class:`mig.agent.children.deputies.Owner`."""
+        self._deputy.watch(deputy)
+
     def is_scanned(self, pid: int) -> bool:
         """See :class:`mig.agent.children.deputies.Owner`."""
         is_waiting = any(m.pid == pid for m in self._queued)
@@ -385,6 +394,15 @@ class Children:
         self._queued.append(m if self._guest.life.is_reachable else without_sender)
         self.flush()
         self._due.set()
+
+    def forward_stops(self) -> None:
+        """Forward the SIGSTOP of each child deputy that has got one."""
+        self._deputies.mirror_stops()
+
+    @property
+    def has_queued_signals(self) -> bool:
+        """Whether a signal waits for the reports of other deputies."""
+        return self._can_send and bool(self._queued or self.signal_clock.has_waiting)
 
     @property
     def _can_send(self) -> bool:
@@ -420,6 +438,8 @@ class Children:
         for m in self._queued:
             self.send_signal(m)
         self._queued.clear()
+        if self._is_collected:
+            self._on_collected()
         self._depths = {pid: n for pid, n in self._depths.items() if any(pid in pids for pids, _ in self._checkpoints.values())}
 
     def send_signal(self, m: home.Signal | ChildSignal) -> None:
@@ -438,7 +458,15 @@ class Children:
                 if p.pgid == self._guest.facts.pgid:
                     self._keepers.send(ChildSignal(pid=p.pid, sig=m.sig))
         else:
-            self._keepers.send(dataclasses.replace(m, at=self.signal_clock.stamp()))
+            more = k is not None and k.confirms_signals and self.exist and m.sig not in HARMLESS_SIGNALS
+            self._holding = k if more else self._holding
+            self._keepers.send(dataclasses.replace(m, at=self.signal_clock.stamp(), more=more or None))
+
+    def _on_collected(self) -> None:
+        self._is_collected = bool(self._queued) and self._can_send  # then :meth:`_send_queued` calls this again
+        if self._holding is not None and not self._is_collected:
+            self._keepers.send_to(self._holding, home.NoMoreSignals())
+            self._holding = None
 
     def report_and_warn(self, problem: str) -> None:
         """Make a problem that may affect the job's results both an event and a warning at its exit."""

@@ -39,6 +39,9 @@ class Owner(Protocol):
     def root(self) -> DeputyLink | None:
         """Return the root's deputy, while there is one."""
 
+    def watch(self, deputy: DeputyLink) -> None:
+        """Add a deputy to the signal barrier."""
+
     def is_scanned(self, pid: int) -> bool:
         """Return whether the latest scan shows the effect of each SIGSTOP and SIGCONT that was sent for the process."""
 
@@ -200,11 +203,18 @@ class ChildDeputies:
         for pid in list(self.processes):
             for ancestor in self._lineage(pid, tried):
                 await self._create(ancestor)
+        self.mirror_stops()
+        for pid, child in list(self._children.items()):
+            if pid not in self.processes and pid not in self._leaving:
+                self._end(self._children.pop(pid).deputy)
+            elif not child.deputy.is_watched:  # last: a deputy with an unread order creates no other
+                self._owner.watch(child.deputy)
+
+    def mirror_stops(self) -> None:
+        """Stop or continue each deputy as its process, and forward the SIGSTOPs that deputies have got."""
         for pid, child in list(self._children.items()):
             if pid in self.processes:
                 self._mirror_stop(child, self.processes[pid])
-            elif pid not in self._leaving:
-                self._end(self._children.pop(pid).deputy)
 
     def are_settled(self) -> bool:
         """Return whether each process of the latest scan has a deputy that shows it, and neither is stopped."""

@@ -9,18 +9,15 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterable
 
-from mig.agent.children.signal_clock import FLOODED_TICKS, busy_ticks
+from mig.agent.children.signal_clock import has_reported
 from mig.agent.deputy_link import DeputyLink
-from mig.kernel import procfs
-from mig.kernel.ptrace import STOP_SIGNALS
+from mig.kernel.ptrace import HARMLESS_SIGNALS
 from mig.messages.children import ChildSignal
-
-_HARMLESS = {signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH, signal.SIGCONT, *STOP_SIGNALS}
 
 
 def fatal_mask(signals: Iterable[ChildSignal]) -> int:
     """Return the mask of those signals that end a process by default."""
-    return sum(1 << (sig - 1) for sig in {m.sig for m in signals} - _HARMLESS if 0 < sig < signal.NSIG)
+    return sum(1 << (sig - 1) for sig in {m.sig for m in signals} - HARMLESS_SIGNALS if 0 < sig < signal.NSIG)
 
 
 def have_reported(deputies: Iterable[DeputyLink], mask: int, first_ticks: dict[DeputyLink, int]) -> bool:
@@ -28,9 +25,4 @@ def have_reported(deputies: Iterable[DeputyLink], mask: int, first_ticks: dict[D
 
     ``first_ticks`` keeps their CPU times between the calls of one wait.
     """
-    for deputy in deputies:
-        ticks = busy_ticks(pid := deputy.deputy.pid, mask)
-        if procfs.is_dying(pid) or (ticks is not None and ticks < first_ticks.setdefault(deputy, ticks) + FLOODED_TICKS):
-            return False
-        deputy.drain()
-    return True
+    return all(has_reported(deputy, first_ticks, mask) and not deputy.gone.is_set() for deputy in deputies)

@@ -27,6 +27,14 @@ class ClosedLocks:
         self._ask, self._helpers = ask, helpers
         self._holders: dict[int, tuple[int, int] | None] = {}  # by index: the result of the last search at home
         self._is_checking = False
+        self._copies: list[int] = []  # those of the check under way
+
+    def close(self) -> None:
+        """Let go of the files at the guest's exit. A search in a thread may still use the descriptors, so they stay open."""
+        for fd in self._copies:
+            with open(os.devnull, "rb") as null:
+                os.dup2(null.fileno(), fd, inheritable=False)
+        self._copies = []
 
     async def check(self, files: dict[int, int]) -> None:
         """Check our descriptors ``files``, by index, unless a check is under way. A lock is released by the second that finds no holder."""
@@ -37,10 +45,11 @@ class ClosedLocks:
                     due = {index: os.dup(fd) for index, fd in files.items() if self._may_be_closed(index, fd)}
                     for fd in due.values():
                         copies.callback(os.close, fd)
+                    self._copies = list(due.values())
                     for index, fd in due.items():
                         await self._check(index, fd)
             finally:
-                self._is_checking = False
+                self._is_checking, self._copies = False, []
 
     def _may_be_closed(self, index: int, fd: int) -> bool:
         holder = self._holders.get(index)
@@ -51,7 +60,7 @@ class ClosedLocks:
         if was_alone and not await self._ask(HAS_CLOSED, index, links):
             return
         self._holders[index] = await asyncio.to_thread(_find_holder, fd, self._helpers())
-        if was_alone and self._holders[index] is None and await self._ask(UNLOCK_CLOSED, index, links):
+        if was_alone and self._holders[index] is None and fd in self._copies and await self._ask(UNLOCK_CLOSED, index, links):
             filelocks.unlock(fd)  # a keeper has no duplicate of what was closed before the guest arrived
 
 

@@ -102,6 +102,11 @@ class Resources:
         """Whether this is a batch job, which a run on another node may roll back and continue."""
         return bool(self._replication)
 
+    @property
+    def is_fenced_by_kill(self) -> bool:
+        """Whether SIGKILL may mean that another copy has superseded the guest, as on a guard and under mosbatch."""
+        return bool(self.root) or self.has_undo_replica
+
     def set_deputy(self, pid: int) -> None:
         """Act for this process at home from now on."""
         self.externals.set_deputy(pid)
@@ -383,6 +388,16 @@ class Resources:
         self._peers.read_events()
         unread = [f"what a program at home wrote into its named pipe {path} never reached it" for path in self.pipes.unread()]
         return [*([self.conflicts.unwritten] if self.conflicts.unwritten else []), *unread]
+
+    async def release_at_exit(self) -> None:
+        """Close what a process's exit closes before its parent can wait for it: named pipes, ports, and files that it has inherited."""
+        self.pipes.close()
+        self._peers.close()
+        self.network.release_ports()
+        self._closed_locks.close()
+        if self._files is not None and self._guest.facts.shared_files:
+            with contextlib.suppress(OSError, EOFError):  # the file server has exited, which has closed them
+                await self._files.ask(f.Share(pid=os.getpid(), fds={}, has_exited=True), f.Shared)
 
     async def stop(self, *, park: bool = False) -> None:
         """Stop the file server, and close FIFOs and network. The externals stay open for the guest's last output. Idempotent.

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import Awaitable, Callable
 
-from mig import timeouts
+from mig import job_stderr, timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
@@ -47,7 +48,7 @@ class RootExit:
         life = self._guest.life
         is_resting = life.is_reachable and life.root is Root.ALIVE and not life.is_busy and not life.is_host_dead
         holds_memory = self._deputy.holder or self._deputy.has_originals
-        is_fenced = self._resources.root or self._resources.has_undo_replica  # a guard and mosbatch stop a superseded copy by SIGKILL
+        is_fenced = self._resources.is_fenced_by_kill
         if is_resting and not (holds_memory or is_fenced) and self._substitution is None and self._children.have_living_deputies:
             self._keepers.send(home.Signal(sig=int(signal.SIGKILL), group=not self._children.is_root_group_alive))
             self._substitution = self._guest.tasks.spawn(self._substitute())
@@ -56,6 +57,7 @@ class RootExit:
 
     async def _substitute(self) -> None:
         g = self._guest
+        overdue = asyncio.get_running_loop().call_later(timeouts.KILLED(), self._report_silence)
         try:
             async with asyncio.timeout(timeouts.OUTPUT()):
                 self._deputy.substitute(await self._children.spawn_substitute())
@@ -63,9 +65,21 @@ class RootExit:
         except OSError as e:
             log.warning("the processes of the killed root cannot continue: %r", e)
         else:
+            if g.life.root is not Root.ALIVE:
+                self._deputy.release_exit()
             if g.life.root is not Root.ALIVE or g.life.is_over:
                 return
+        finally:
+            overdue.cancel()
         g.post(DeputyDied())  # also instead of a restart, which would revive the root
+
+    def _report_silence(self) -> None:
+        g = self._guest
+        why = f"{g.row.where} has not confirmed its end after SIGKILL, so it may still hold locks and write files"
+        g.emit("end", "warning", status=int(signal.SIGKILL), reason=why)
+        if (fd := self._resources.externals.stderr(g.facts)) >= 0:
+            job_stderr.warn(os.getpid(), g.name, [why], fd=fd, into_files=not g.can_restart)
+        self._deputy.release_exit()
 
     async def report(self, status: int) -> None:
         """Deliver the root's output and exit status. Where that cannot be done now, the status waits for the last process."""

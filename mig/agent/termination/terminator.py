@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import os
 import signal
+from functools import partial
 
-from mig import job_stderr, losses, timeouts
+from mig import job_stderr, losses, progress, timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import Finished, Move, Root
+from mig.agent.lifecycle import Finished, Life, Move, Root
 from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
 from mig.agent.termination.exit_report import ExitReport
@@ -23,7 +23,10 @@ from mig.tasks import wait_for
 log = logging.getLogger(__name__)
 
 _KILL_S = 0.45
-"""Seconds that the keeper gets to act on the order to kill the guest, before the agent closes its connections."""
+"""Seconds that a keeper gets to kill the guest if its writes are unwanted, or its node counts as dead."""
+_BUSY_CPU_S = 0.2
+"""CPU seconds of the file server that count as progress of a write-back. An idle one uses less within the timeout."""
+_MOST_TIMEOUTS = 120
 
 
 class Terminator:
@@ -72,12 +75,14 @@ class Terminator:
         self._report.print_warnings(g.name, into_files=not g.can_restart)
         with g.reporting_errors():
             externals.close()
+            await self._resources.release_at_exit()
         if g.life.root is Root.REAPED:  # no parent waits, and the successor has no standard error
             reported = 0
             await g.event("end", "ended", status=self._report.status(0), reason=self._report.warnings or "its last process has exited")
         else:
             await g.watchers.changed()  # the balancer predicts the next step from this one's CPU time
             await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
+        self._deputy.release_exit()
         await self._end_deputy(reported)
         self.has_exited = True
         g.post(Finished())
@@ -103,16 +108,49 @@ class Terminator:
         g.post(Finished())
 
     def kill_guest(self) -> None:
-        """Pass on the SIGKILL that has ended the deputy."""
-        with self._guest.reporting_errors():
-            self._supervisor.on_exit(signal.SIGKILL)
-        self._keepers.send(home.Kill())
+        """Pass on the SIGKILL that has ended the deputy, and finish when the guest has died."""
+        order = home.Kill(writes_back=None if self._resources.is_fenced_by_kill else True)
+        self._keepers.send(order)  # now: the signal barrier counts on it
+        self._guest.tasks.spawn(self._finish_kill(order))
+
+    async def _finish_kill(self, order: home.Kill) -> None:
         g, all_killed = self._guest, "SIGKILL for its deputy has killed all of its processes"
+        warnings = [f"{all_killed}, not only the first"] if g.life.root is Root.ALIVE and self._children.were_spared else []
         if g.row.children or g.row.survivors or self._children.exist:
             g.emit("end", "ended", status=int(signal.SIGKILL), reason=all_killed)
-        if g.life.root is Root.ALIVE and self._children.were_spared and (fd := self._resources.externals.stderr(g.facts)) >= 0:
-            job_stderr.warn(os.getpid(), g.name, [f"{all_killed}, not only the first"], fd=fd, into_files=not g.can_restart)
-        asyncio.get_running_loop().call_later(_KILL_S, self._guest.post, Finished())
+        with g.reporting_errors():
+            if not order.writes_back:
+                self._supervisor.on_exit(signal.SIGKILL)
+                with contextlib.suppress(TimeoutError):
+                    await wait_for(self._wait_for_keepers(order), _KILL_S)
+            else:
+                self._supervisor.stop_saving()
+                if not await self._wait_for_write_back(order):
+                    warnings.append(f"{g.row.where} has not confirmed its end after SIGKILL, so files may lack what it wrote last")
+                    g.emit("end", "warning", status=int(signal.SIGKILL), reason=warnings[-1])
+                self._supervisor.on_exit(signal.SIGKILL)  # the write-back needs the undo log
+        with g.reporting_errors():
+            if warnings and (fd := self._resources.externals.stderr(g.facts)) >= 0:
+                job_stderr.warn(os.getpid(), g.name, warnings, fd=fd, into_files=not g.can_restart)
+        g.post(Finished())
+
+    async def _wait_for_write_back(self, order: home.Kill) -> bool:
+        """Return whether the host has confirmed the guest's death. The timeout restarts while the file server is busy."""
+        server = self._resources.files.proc.pid
+        before = progress.used(server)
+        try:
+            killing = self._wait_for_keepers(order)
+            limit = _KILL_S if self._guest.life.is_host_dead else timeouts.KILLED()
+            await progress.of(killing, lambda: (progress.used(server) - before) // _BUSY_CPU_S, limit, most=_MOST_TIMEOUTS)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _wait_for_keepers(self, order: home.Kill) -> None:
+        """Wait until the present keeper has exited. If a move commits, the next one gets ``order`` too."""
+        while _has_keeper(self._guest.life):
+            await self._guest.until(partial(_has_left, self._guest.life.epoch))
+            self._keepers.send(order)
 
     async def _end_deputy(self, status: int) -> None:
         await self._guest.until(lambda life: life.move is not Move.SETTLING)  # the guest may end before its deputy exists
@@ -120,3 +158,11 @@ class Terminator:
             await self._children.close()
         with self._guest.reporting_errors():
             await self._deputy.end(status)
+
+
+def _has_keeper(life: Life) -> bool:
+    return any(epoch >= life.epoch for epoch in life.keepers)
+
+
+def _has_left(epoch: int, life: Life) -> bool:
+    return life.epoch != epoch or not _has_keeper(life)

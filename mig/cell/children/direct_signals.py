@@ -34,7 +34,7 @@ class _Held(NamedTuple):
     here: int
     sig: int
     sender: int
-    deliver: Callable[[], None]
+    deliver: Callable[[], object]
     until_ticks: int
     until: float
 
@@ -98,7 +98,7 @@ class DirectSignals:
         if self._signals is None:  # it was closed meanwhile
             self.close()
 
-    def forward(self, find: Callable[[], int | None], sig: int, sender: int, deliver: Callable[[], None]) -> None:
+    def forward(self, find: Callable[[], int | None], sig: int, sender: int, deliver: Callable[[], object]) -> None:
         """Call ``deliver`` unless ``sender`` has also signalled the process whose local PID ``find`` returns. The order is kept."""
         if self._signals is None:
             deliver()

@@ -216,8 +216,8 @@ class SharedOffsets:
                     socket.send_fds(self._queue[0], [b"."], [fd for _, fd in order[i : i + _AT_ONCE]])
                 self._close()
 
-    def read(self) -> dict[int, int]:
-        """After the guest's exit, flush the shared offsets to home, and return the private ones by index."""
+    def read(self, *, closes: bool = False) -> dict[int, int]:
+        """After the guest's exit, flush the shared offsets to home, and return the private ones by index. ``closes``: then close all."""
         with self._lock:
             self._take_out()
             for i in self._real:
@@ -226,7 +226,10 @@ class SharedOffsets:
                 except OSError as e:
                     what = f"its last offset in {self._names.get(i, 'a file')} did not reach home"
                     losses.report(f"{what} ({e.strerror or e}), so the programs there that share it continue from an earlier one")
-            return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
+            private = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
+            if closes:
+                self._close()
+            return private
 
     def _take_out(self) -> None:
         if self._queue is not None:

@@ -119,7 +119,9 @@ class Descriptions:
         mount.
         """
         while self.by_index:
-            os.close(self.by_index.popitem()[1].fd)
+            d = self.by_index.popitem()[1]
+            fd, d.fd = d.fd, -1  # a host of an older version may still have a file that is bound to it
+            os.close(fd)
         self.by_index.update({index: Description(libc.pidfd_getfd(pid, fd)) for index, fd in fds.items()})
 
     def mark(self, number: int) -> None:
