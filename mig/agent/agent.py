@@ -89,7 +89,7 @@ class Agent:
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
         self._barrier = SignalBarrier(g, self.keepers, lambda: [self.signals, self.children])
-        self.deputy.watch = self._barrier.watch
+        self.deputy.watch, self.externals.eof_gates.deliver_signals = self._barrier.watch, self._barrier.deliver_all
         self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(
             g, self.keepers.send, self._move, lambda: self.moves.order, lambda: self.requests.is_checkpointed, self._notify
@@ -376,6 +376,7 @@ class Agent:
         self.moves.on_arrival(k.epoch, m.proxied)
         k.prints = bool(m.prints)
         self.children.on_running(k.epoch)
+        self.parts.on_running(k)
         if not m.orders_output:
             self.externals.warn_of_other_writers(m.proxied, f"{g.row.where} runs an older version")
         self.resources.names.update(k.epoch, [])

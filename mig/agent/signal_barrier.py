@@ -104,6 +104,11 @@ class SignalBarrier:
         life = self._guest.life
         return (life.can_signal or life.state is State.KILLED) and (k := self._keepers.current) is not None and k.confirms_signals
 
+    async def deliver_all(self) -> None:
+        """Wait until the keeper has delivered the signals that any deputy has got so far. Never return if that was the guest's SIGKILL."""
+        await self._deliver(set(self._deputies.values()))
+        await self._guest.until(lambda life: life.state is not State.KILLED)
+
     async def _deliver(self, deputies: set[DeputyLink]) -> None:
         """Wait until the keeper has delivered the signals that ``deputies`` have got so far."""
         first_ticks: dict[DeputyLink, int] = {}

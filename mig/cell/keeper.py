@@ -114,7 +114,8 @@ class Keeper(RunningKeeper):
         self._direct_signals.forward(lambda: None, 0, 0, call)
 
     async def _handle_agent_message(self, m: wire.Map) -> None:
-        match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
+        about_parts = split.AskPart, split.CancelSplit, split.Relatives, split.RunningParts
+        match read(m, *home.FROM_AGENT, *about_parts, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at, serial=serial, more=more):
@@ -176,6 +177,8 @@ class Keeper(RunningKeeper):
             case split.Relatives() as relatives:
                 self.tracers.add_relatives(relatives.groups)
                 self.relatives.update(relatives)
+            case split.RunningParts(pids=pids) if self.proxies.order is not None:
+                self.proxies.order.killed_parts.update(pids, self.children.find)
             case split.CancelSplit():
                 if self._moving is not None:
                     self._moving.cancel("its agent has exited")

@@ -210,6 +210,8 @@ class RunningKeeper(DestinationKeeper):
             await self.services.finish()
             if self.older_home is None:
                 await self.proxies.finish()
+            if self.proxies.order is not None:
+                await self.proxies.order.wait_for_killed_parts()
             if self.mode == "remote" and not self.proxies.has_channels:  # else home has to acknowledge their end
                 await self.agent.sync()  # the timeouts below must not expire in an outage
             at = await self._last_positions(closes=self.older_home is None)

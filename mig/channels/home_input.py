@@ -26,7 +26,7 @@ class HomeInput(HomePipe):
 
     def __init__(self, fd: int, shared: bool, on_closed: Callable[[], None], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(fd, on_closed, on_lost)
-        own = reopen(fd, os.O_RDONLY)
+        own, self.is_shared = reopen(fd, os.O_RDONLY), shared
         self._source: Source | DemandedSource
         if shared:
             self._source = DemandedSource(own, lambda: self._send(Kind.WANT), self._data, self._end)

@@ -120,6 +120,13 @@ class Ended(Message, op="part ended", by="the child's agent"):
 
 
 @record(frozen=True, kw_only=True)
+class RunningParts(Message, op="running parts", by="the guest's agent"):
+    """To the guest's keeper: the parts whose first process has not ended yet (:mod:`mig.cell.split.killed_parts`)."""
+
+    pids: list[int]
+
+
+@record(frozen=True, kw_only=True)
 class Relatives(Message, op="relatives", by="the child's agent"):
     """To the part's keeper: the other processes of the job that need a placeholder in the cell."""
 

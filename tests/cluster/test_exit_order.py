@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import Servant, servant
-from tests.support.lab.stalls import row
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.split import parent, wait_until_listed
+from tests.support.lab.stalls import row, stalled
 from tests.support.waiting import some
 
 pytestmark = pytest.mark.thorough
@@ -119,3 +121,18 @@ def test_the_parent_can_reap_the_deputy_after_the_agent_has_died(lab: Any, home:
     pid = home.ask(f"(p := start({_REWRITER!r})).pid")
     lab.signal("n1", row(lab, "n1", pid)["helper"], 9)
     assert home.ask("end(p, 'SIGKILL')") == -9
+
+
+def test_a_killed_part_writes_no_more(lab: Any) -> None:
+    with parent(lab, "import shutil, tempfile; os.chdir(top := tempfile.mkdtemp())") as s:
+        for _ in range(2):
+            pid = s.ask(f"(p := subprocess.Popen(['python3', '-Sc', {_REWRITER!r}], stdin=-3, stdout=-1)).pid, p.stdout.readline()")[0]
+            wait_until_listed(lab, pid)
+            migrate(lab, pid, "n3")
+            with stalled(lab, "n3", row(lab, "n3", pid)["helper"]):
+                s.begin("p.kill(), p.wait(), (f := open('result', 'w')).write('later'), f.close()")
+                time.sleep(0.5)
+            assert s.answer()[1] == -9
+            assert s.ask("time.sleep(0.3), open('result').read()")[1] == "later"
+        s.do("shutil.rmtree(top)")
+        assert (s.end(), s.last_words()) == (0, "")

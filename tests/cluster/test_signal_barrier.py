@@ -110,3 +110,29 @@ def test_a_signal_to_the_writer_alone_ends_the_readers_input(lab: Any) -> None:
     with servant(lab) as home:
         start_pipeline(lab, home, "the root writes")
         assert home.ask("p.terminate(), p.stderr.read(), p.wait()")[1:] == (b"took it for complete\n", -15)
+
+
+@pytest.mark.parametrize("sig", ["SIGTERM", "SIGKILL"])
+def test_the_end_of_a_real_pipe_waits_for_the_signal_of_a_guest_at_home(lab: Any, sig: str) -> None:
+    with servant(lab) as home:
+        pid = start(home, f'exec mosrun -N n2 {PYTHON} -c "$READER"')
+        migrate(lab, pid, "home")
+        wait_for_gate(lab, home, pid)
+        assert home.ask(f"p.send_signal(signal.{sig}), p.stdin.close(), p.stderr.read(), p.wait() == -signal.{sig}")[2:] == (b"", True)
+
+
+@pytest.mark.parametrize("route", [["home", "n3"], ["home", "n3", "home"]])
+def test_a_guest_that_was_at_home_gets_the_end_of_its_input(lab: Any, route: list[str]) -> None:
+    with servant(lab) as home:
+        pid = start(home, f'exec mosrun -N n2 {PYTHON} -c "$READER"')
+        for node in route:
+            migrate(lab, pid, node)
+            if node == "home":
+                wait_for_gate(lab, home, pid)
+        assert home.ask("p.stdin.close(), p.stderr.read(), p.wait()")[1:] == (b"took it for complete\n", 0)
+
+
+def wait_for_gate(lab: Any, home: Servant, pid: int) -> None:
+    """Wait until the agent holds a write end of the guest's standard input, for at most a second."""
+    pipe, agent = home.ask("os.fstat(p.stdin.fileno()).st_ino"), row(lab, "n1", pid)["helper"]
+    lab.run("n1", f"for i in $(seq 100); do ls -l /proc/{agent}/fd | grep -q '^l-w.*{pipe}' && break; sleep 0.01; done")

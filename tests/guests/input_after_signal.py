@@ -6,7 +6,6 @@ pending yet when the receiver woke, by channel.
 
 import collections
 import fcntl
-import itertools
 import os
 import signal
 import socket
@@ -85,11 +84,12 @@ def main():
     readers, writers = map(list, zip(*(os.pipe() for _ in range(ROUNDS)), strict=True))
     if child := os.fork():
         print(child, flush=True)
-        os.close(answers[1])
+        for fd in (*readers, orders[0], answers[1]):
+            os.close(fd)
         send(orders[1], answers[0], writers, server)
         print("status", os.wait()[1])
         return
-    for fd in itertools.chain(writers, (orders[1], answers[0], server.detach())):
+    for fd in (*writers, orders[1], answers[0], server.detach()):
         os.close(fd)
     if sys.argv[2] == "grandchild" and os.fork():
         sys.exit(os.wait()[1])

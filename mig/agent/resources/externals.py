@@ -18,6 +18,7 @@ from functools import partial
 
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets, system_log
+from mig.agent.resources.eof_gate import EofGates
 from mig.channels import unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
@@ -78,6 +79,7 @@ class Externals:
         """See :attr:`mig.messages.home.Exit.aware`."""
         self._warn = warn
         self._late_writers = LateWriters(warn)
+        self.eof_gates = EofGates()
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -243,6 +245,8 @@ class Externals:
             if sock is not None:
                 sock.close()
         self._late_writers.watch([end.fd for i, end in self._outputs().items() if i in proxied and end.fd >= 0 and not end.is_shared])
+        inputs = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and i not in proxied}
+        self.eof_gates.guard({i: end.fd for i, end in inputs.items() if end.fd >= 0 and not end.is_shared})
 
     async def hold(self) -> None:
         """Stop forwarding input, and wait until the keeper has all input that was sent."""
@@ -365,6 +369,7 @@ class Externals:
     def close(self) -> None:
         """Close everything; idempotent."""
         self._late_writers.close()
+        self.eof_gates.guard({})
         for end in list(self._ends.values()):
             end.close()
         for fd in self._files.values():

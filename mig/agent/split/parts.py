@@ -57,7 +57,7 @@ class _Split:
         """Our end of the reverse deputy's link, and the external that carries it."""
         self.news: asyncio.Queue[Message | None] = asyncio.Queue()
         """The messages of the child's agent; None once it is gone."""
-        self.wants_death_signal = asyncio.Event()
+        self.wants_death_signal, self.has_ended = asyncio.Event(), asyncio.Event()
         self.early_stop = 0
         """The signal that has stopped the part before its reverse deputy was there."""
 
@@ -74,9 +74,12 @@ class _Split:
                 got = await wire.arecv(self.sock)
                 if m := read(got, departure.Move, departure.Expired, home.Stopped, home.Continued, split.Ended):
                     self.news.put_nowait(m)
+                    if isinstance(m, split.Ended):
+                        self.has_ended.set()
                 elif read(got, ParentDeathSignal):
                     self.wants_death_signal.set()
         self.news.put_nowait(None)
+        self.has_ended.set()
 
     def signal(self, sig: int, origin: Origin | None = None) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -113,6 +116,7 @@ class Parts:
         self._asked: KeeperLink | None = None
         """The keeper that still owes a ``part``. That names no question, so the next one waits for it."""
         self._relays: dict[int, Relay] = {}
+        self._running: set[int] = set()
         self._processes: Mapping[int, Process] = {}
         self._scanned = asyncio.Event()
         children.on_scan = self._on_scan
@@ -141,14 +145,31 @@ class Parts:
             await reply(split.Accepted())
             async with self._turn:
                 outcome = await self._split_off(s)
+            if outcome is not None and outcome.ok:
+                self._guest.tasks.spawn(self._list_until_ended(s))
             if outcome is not None:
                 await s.tell(outcome)
             if outcome is not None and outcome.ok:
                 await self._follow(s)
+                if self._guest.life.state is State.ACTIVE:
+                    await s.has_ended.wait()
         finally:
+            s.has_ended.set()
             listening.cancel()
             await asyncio.wait([listening])
             s.close()
+
+    async def _list_until_ended(self, s: _Split) -> None:
+        self._running.add(s.pid)
+        self._keepers.send(split.RunningParts(pids=sorted(self._running)))
+        await s.has_ended.wait()
+        self._running.discard(s.pid)
+        self._keepers.send(split.RunningParts(pids=sorted(self._running)))
+
+    def on_running(self, k: KeeperLink) -> None:
+        """Tell a new keeper of the parts."""
+        if self._running:
+            self._keepers.send_to(k, split.RunningParts(pids=sorted(self._running)))
 
     # -- the split -------------------------------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from functools import partial
 
 from mig import timeouts
+from mig.cell.split.killed_parts import KilledParts
 from mig.channels.cell_pipe import CellOutput
 from mig.channels.frames import Kind
 from mig.channels.records import interleaved
@@ -96,6 +97,7 @@ class OutputOrder:
         self._barriers: set[asyncio.Future[None]] = set()
         self._first_writes = select.epoll()  # edge-triggered: its ready list is in the order in which the pipes were written
         self._unread, self._dirty = select.epoll(), os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self.killed_parts = KilledParts(self._unread)
         self._relay, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         with theirs:
             relay_control.order_output(theirs.fileno(), self._unread.fileno(), self._dirty, is_root=is_root)
@@ -148,6 +150,15 @@ class OutputOrder:
         """Wait until nothing is held at a :meth:`barrier`, not even the last data of a connection that the guest has closed."""
         while self._barriers:
             await asyncio.wait(self._barriers)
+
+    async def wait_for_killed_parts(self) -> None:
+        """Wait until the parts whose reverse deputies have died have ended too. Give up with a warning."""
+        try:
+            async with asyncio.timeout(STALLED_S * timeouts.factor()):
+                await self.killed_parts.wait()
+        except TimeoutError:
+            self.killed_parts.close()
+            self.warnings.append("it has killed a part that did not end in time, and may have written files later; check its results")
 
     async def release(self) -> None:
         """Let the exited guest's last packets follow its output, and make the relay hold nothing from then on."""
@@ -267,9 +278,11 @@ class OutputOrder:
                 if ticket == _NO_TICKET:
                     self._warn("its host did not send it in time")
                     continue
-                if (barrier := self.barrier(is_strict=not int.from_bytes(ticket, sys.byteorder) & _BRIEF)) is not None:
-                    while (await asyncio.wait([barrier], timeout=_HEARTBEAT_S))[1]:
-                        await loop.sock_sendall(self._relay, _NO_TICKET)
+                output = self.barrier(is_strict=not int.from_bytes(ticket, sys.byteorder) & _BRIEF)
+                parts = self._tasks.spawn(self.wait_for_killed_parts()) if self.killed_parts.exist else None
+                waits = {wait for wait in (output, parts) if wait is not None}
+                while waits and (waits := (await asyncio.wait(waits, timeout=_HEARTBEAT_S))[1]):
+                    await loop.sock_sendall(self._relay, _NO_TICKET)
                 if not self._undelivered():
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(self._dirty)
@@ -284,6 +297,7 @@ class OutputOrder:
         """Release all changes. The outputs must be closed already. Idempotent."""
         if not self._unread.closed:
             self._tasks.cancel()
+            self.killed_parts.close()
             self._first_writes.close()
             self._unread.close()
             os.close(self._dirty)
