@@ -402,7 +402,8 @@ class Life(NamedTuple):
             case State.ACTIVE | State.RESTARTING | State.TAKEN_OVER, HomeShutsDown():
                 return self._replace(state=State.SHUTTING_DOWN, keepers=frozenset()), [*cancel, DropKeepers(kill=True), ShutDown()]
             case state, Finished() if state is not State.DONE:
-                return self._replace(state=State.DONE), [*cancel, Quit()]
+                killed = self._fail_move("was killed while it was being moved") if state is State.KILLED else []
+                return self._replace(state=State.DONE), [*cancel, *killed, Quit()]
         return self._note(event, has_checkpoint), []
 
     def _note(self, event: Event, has_checkpoint: bool) -> Life:

@@ -105,9 +105,13 @@ class SignalBarrier:
         return (life.can_signal or life.state is State.KILLED) and (k := self._keepers.current) is not None and k.confirms_signals
 
     async def deliver_all(self) -> None:
-        """Wait until the keeper has delivered the signals that any deputy has got so far. Never return if that was the guest's SIGKILL."""
-        await self._deliver(set(self._deputies.values()))
-        await self._guest.until(lambda life: life.state is not State.KILLED)
+        """Wait until the signals that any deputy has got so far are delivered, also across a move. Never return after a SIGKILL."""
+        while True:
+            await self._guest.until(lambda life: life.can_signal)
+            keeper = self._keepers.current
+            await self._deliver(set(self._deputies.values()))
+            if self._guest.life.can_signal and self._keepers.current is keeper:
+                return
 
     async def _deliver(self, deputies: set[DeputyLink]) -> None:
         """Wait until the keeper has delivered the signals that ``deputies`` have got so far."""

@@ -33,7 +33,7 @@ class HomeInput(HomePipe):
         else:
             self._source = Source(own, self._data, self._end, lambda: self._link is not None and self._link.is_batching())
         self._preview = HomePreview(own, lambda: self._send(Kind.RETRACT))
-        self._eof = self._eof_sent = False
+        self._eof = self._eof_sent = self._defers_end = False
         self._held = False
         self._log: InputLog | None = None
         self._credit = 0  # for replayed input
@@ -203,8 +203,14 @@ class HomeInput(HomePipe):
         self._eof = True
         self._send_end()
 
+    def defer_end(self, on: bool) -> None:
+        """Keep the end of file from the cell, or send it now if it is due."""
+        self._defers_end = on
+        if self._eof and self._link is not None and not (self._held or self._left):
+            self._send_end()
+
     def _send_end(self) -> None:
-        if not self._eof_sent:
+        if not (self._eof_sent or self._defers_end):
             self._eof_sent = True
             self._send(Kind.EOF)
 

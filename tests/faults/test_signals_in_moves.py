@@ -10,8 +10,10 @@ import pytest
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
-from tests.support.lab.helpers import servant
+from tests.support.lab.helpers import migrate, servant
 from tests.support.waiting import PATIENCE
+
+_READER = "import os, signal; signal.signal(15, lambda *_: os._exit(9)); os.write(1, b'\\n'); os.read(0, 1); os.write(1, b'complete')"
 
 
 @pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])
@@ -32,3 +34,31 @@ def test_it_is_delivered_once_afterwards(lab: LabUnderTest, faults: Faults, arri
         lab.signal("n1", s.pid, signal.SIGRTMIN + 1)
         s.do("signal.sigwait([signal.SIGRTMIN + 1])")
         assert s.ask("[signal.sigtimedwait([signal.SIGRTMIN], 0) is not None for _ in range(2)]") == [True, False]
+
+
+@pytest.mark.parametrize("route", [["n2"], ["n2", "n3"], ["n2", "n1"], ["n2", "n1", "n3"]], ids=" ".join)
+@pytest.mark.thorough
+def test_the_end_of_its_input_does_not_overtake_it(lab: LabUnderTest, faults: Faults, route: list[str]) -> None:
+    with servant(lab) as home, ThreadPoolExecutor(1) as pool:
+        pid = home.ask(f"(p := subprocess.Popen(['python3', '-Sc', {_READER!r}], stdin=-1, stdout=-1)).pid")
+        home.do("p.stdout.readline()")
+        for node in route[:-1]:
+            migrate(lab, pid, node)
+        faults.set(route[-1], "at_barrier", "hang")
+        move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=pid, to=route[-1])
+        lab.wait_for(lambda: faults.hit(route[-1], "at_barrier"), "its copy is restored")
+        home.do("p.terminate(); p.stdin.close()")
+        faults.clear(route[-1], "at_barrier")
+        move.exception()
+        assert home.ask("p.stdout.read(), p.wait()") == (b"", 9)
+
+
+@pytest.mark.thorough
+def test_sigkill_ends_the_move_with_its_reason(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as s, ThreadPoolExecutor(1) as pool:
+        s.move("n2")
+        faults.set("n2", "before_freeze", "hang")
+        move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=s.pid, to="n3")
+        faults.wait("n2", "before_freeze")
+        lab.signal("n1", s.pid, signal.SIGKILL)
+        assert s.wait() == 137 and "was killed" in str(move.exception())

@@ -166,6 +166,7 @@ class MoveCoordinator:
         runner = Runner(source, exec_source.PLAN, progress=order.progress, doubt=self.on_doubt)
         result = await runner.run(order.wanted.timeout)
         if result.outcome is Outcome.ARRIVED:
+            self._defer_eof()
             self._begin_stay(order, source.facts)
             self._deputy.replace_starter(g.starter)
         await source.settled(result.outcome)
@@ -173,6 +174,18 @@ class MoveCoordinator:
         if result.outcome is not Outcome.ARRIVED:
             raise as_error(result, f"{g.name} could not be started on {to.name}", g.node.name, left="waiting")
         return {**result.times(), **source.moved()}
+
+    def _defer_eof(self) -> None:
+        """Keep the end of the input behind the signals that the original has got since its dump, which only the deputy can report."""
+        externals = self._resources.externals
+
+        async def release() -> None:
+            await self._guest.until(lambda life: life.move is not Move.SETTLING)
+            await externals.eof_gates.deliver_signals()
+            externals.defer_eof(False)
+
+        externals.defer_eof(True)
+        self._guest.tasks.spawn(release())
 
     def _begin_stay(self, order: MoveOrder, facts: ProcessFacts) -> None:
         """After the commit of the first move, attach the cell's channels."""
@@ -186,6 +199,7 @@ class MoveCoordinator:
     async def _settle(self, source: HomeSource, order: MoveOrder) -> None:
         """After the commit, convert the original into the deputy."""
         g = self._guest
+        self._defer_eof()
         self._begin_stay(order, source.facts)
         await g.watchers.changed()
         for notice in await source.last_search.notices():
@@ -274,6 +288,8 @@ class MoveCoordinator:
         hop = self._hop = HopWatch(k, order)  # from now on the guest's loss is an answer
         reserve.hold_back()
         try:
+            if wanted.kind == "home":
+                self._resources.externals.guard_inputs()
             if not await self.may_resume():
                 raise MoveFailed(f"{g.name} was not resumed: a file that it uses has changed")
             if self._resources.files.has_exited:  # a guest that is stored or at home does not use it, so its death went unnoticed

@@ -245,8 +245,18 @@ class Externals:
             if sock is not None:
                 sock.close()
         self._late_writers.watch([end.fd for i, end in self._outputs().items() if i in proxied and end.fd >= 0 and not end.is_shared])
-        inputs = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and i not in proxied}
+        self.guard_inputs(but=proxied)
+
+    def guard_inputs(self, *, but: Collection[int] = ()) -> None:
+        """Keep the end of each input pipe behind earlier signals, because the guest has the real one, or is about to get it."""
+        inputs = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and i not in but}
         self.eof_gates.guard({i: end.fd for i, end in inputs.items() if end.fd >= 0 and not end.is_shared})
+
+    def defer_eof(self, on: bool) -> None:
+        """Keep the end of the proxied input pipes from the guest, or stop doing so."""
+        for end in list(self._ends.values()):
+            if isinstance(end, HomeInput):
+                end.defer_end(on)
 
     async def hold(self) -> None:
         """Stop forwarding input, and wait until the keeper has all input that was sent."""
