@@ -88,7 +88,7 @@ class Agent:
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
-        self._barrier = SignalBarrier(g, self.keepers, lambda: [self.signals, self.children])
+        self._barrier = SignalBarrier(g, self.keepers, lambda: [self.signals, self.children], self.children.report_and_warn)
         self.deputy.watch, self.externals.eof_gates.deliver_signals = self._barrier.watch, self._barrier.deliver_all
         self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(

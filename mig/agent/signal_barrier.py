@@ -16,10 +16,12 @@ import os
 import select
 import signal
 import socket
+import time
 import weakref
 from collections.abc import Callable
 from typing import Protocol
 
+from mig import timeouts
 from mig.agent.children.signal_clock import has_reported
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
@@ -48,10 +50,10 @@ class Forwarder(Protocol):
 
 
 class SignalBarrier:
-    """The signal barrier of one guest. ``forwarders`` returns those of its root and its children."""
+    """The signal barrier of one guest. ``forwarders`` returns those of its root and its children. ``warn`` tells the user."""
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers, forwarders: Callable[[], list[Forwarder]]) -> None:
-        self._guest, self._keepers, self._forwarders = guest, keepers, forwarders
+    def __init__(self, guest: HomeGuest, keepers: Keepers, forwarders: Callable[[], list[Forwarder]], warn: Callable[[str], None]) -> None:
+        self._guest, self._keepers, self._forwarders, self._warn = guest, keepers, forwarders, warn
         self._deputies: weakref.WeakValueDictionary[int, DeputyLink] = weakref.WeakValueDictionary()
         self._keys = itertools.count(1)
         self._epoll = self._trigger = -1
@@ -116,7 +118,7 @@ class SignalBarrier:
     async def _deliver(self, deputies: set[DeputyLink]) -> None:
         """Wait until the keeper has delivered the signals that ``deputies`` have got so far."""
         first_ticks: dict[DeputyLink, int] = {}
-        delay = _FIRST_POLL_S
+        delay, deadline = _FIRST_POLL_S, time.monotonic() + timeouts.DEPUTY()
         while self._can_deliver:
             reported = {deputy for deputy in deputies if has_reported(deputy, first_ticks, _REPORTED)}
             if any(procfs.state(deputy.deputy.pid) == "T" for deputy in reported):
@@ -126,6 +128,9 @@ class SignalBarrier:
             is_queued = self._guest.life.can_signal and any(forwarder.has_queued_signals for forwarder in self._forwarders())
             if not deputies and not is_queued:
                 await self._confirm()
+                return
+            if time.monotonic() > deadline:
+                self._warn("input may have reached it before an earlier signal, because a deputy did not run; check its results")
                 return
             await asyncio.sleep(delay)
             delay = min(2 * delay, POLL_S)

@@ -3,7 +3,8 @@
  * All input passes here: pipes, terminal, services, packets and signals. After each read from the owner, one poll(2) of three descriptors
  * from the file server (mig/homefs/coherence/barrier.py) tells whether a change may be pending. If so, the connection waits for the server
  * to echo a u64 ticket. One ticket is outstanding at a time, and covers only the data that was read before it was sent. Ticket 0 asks for
- * the descriptors. HURRY tells the server that the keeper's connection is held, so that it must not wait for the keeper.
+ * the descriptors. HURRY tells the server that the keeper's connection is held, so that it must not wait for the keeper. The
+ * server echoes HURRY if the keeper will look up renamed directories before it delivers a signal.
  */
 #include "relay.h"
 #include <poll.h>
@@ -85,6 +86,8 @@ void barrier_receive(void)
 	if (h && h->cmsg_type == SCM_RIGHTS && h->cmsg_len == CMSG_LEN(CONTROL * sizeof(int)))
 		for (int i = 0; i < CONTROL; i++)
 			memcpy(&polled[i].fd, CMSG_DATA(h) + i * sizeof(int), sizeof(int));
+	if (ticket == HURRY)
+		signal_order_spare_replies();
 	if (ticket == asked && asked != answered)
 		release(ticket);
 }

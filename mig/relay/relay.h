@@ -166,6 +166,7 @@ void signal_order_prepare(void);                  /* call before the relay is co
 void signal_order_connect(int socket, int epoll); /* take ownership of the socket to the agent, and of the deputies' epoll set */
 void signal_order_receive(void);                  /* that socket is readable */
 void signal_order_input(struct conn *c);          /* data or EOF was just read from the owner or its file server */
+void signal_order_spare_replies(void);            /* no file reply waits for the signals so far */
 int signal_order_timeout(void);                   /* release overdue replies; returns the milliseconds until the next call, or -1 */
 
 /* behind.c and queue.c */

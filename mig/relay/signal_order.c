@@ -16,7 +16,7 @@ enum { AT_ONCE = 64 };
 enum { REPLY_MS = 2000, INVALIDATING_MS = 100 };
 
 static int agent = -1, deputies = -1;
-static uint64_t asked, answered;
+static uint64_t asked, answered, spared;
 
 void signal_order_prepare(void)
 {
@@ -86,10 +86,20 @@ void signal_order_input(struct conn *c)
 	if (agent < 0 || c->holds_on_demand || !(c->accepted || c->carries_replies))
 		return;
 	ask();
-	if (asked > answered) {
+	if (asked > answered && !(c->carries_replies && asked == spared)) {
 		c->signal_held_at = c->signal_ticket ? c->signal_held_at : now_ms();
 		c->signal_ticket = asked;
 	}
+}
+
+void signal_order_spare_replies(void)
+{
+	if (agent >= 0)
+		ask();
+	spared = asked;
+	for (struct conn *c = all; c; c = c->next)
+		if (c->signal_ticket && c->carries_replies)
+			c->signal_ticket = 0, c->again = 1;
 }
 
 int signal_order_timeout(void)

@@ -57,7 +57,7 @@ def test_the_shells_deputy_stalls(lab: Any) -> None:
         with stalled(lab, HOME, shell):
             lab.run(HOME, f"kill -- -{shell}", check=True)
             time.sleep(1)
-            assert s.ask("p.poll()") is None
+            assert lab.run(HOME, f"pgrep -c -g {shell} -x sleep").stdout == "21\n"
         assert s.ask("p.stdout.read(), p.wait()") == (b"", -15)
         assert (s.end(), s.last_words()) == (0, "")
 

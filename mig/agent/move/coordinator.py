@@ -282,7 +282,9 @@ class MoveCoordinator:
     async def _move_on(self, order: MoveOrder) -> MoveResult:
         """Have the present keeper move the guest, and wait for the outcome."""
         g, k, wanted = self._guest, self._keepers.current, order.wanted
-        if k is None or g.life.is_over:
+        if g.life.is_over:
+            raise MoveFailed(f"{g.name} ended on {g.row.where} before it was moved")
+        if k is None:
             raise MigError(f"{g.row.where}, where {g.name} runs, has no connection to this node")
         epoch, to = k.epoch + 1, order.to
         hop = self._hop = HopWatch(k, order)  # from now on the guest's loss is an answer

@@ -42,6 +42,7 @@ def serve(relay: socket.socket, changes: DirectoryWatcher, wait_for_hosts: Calla
             if all(_await_keeper(r, relay) for r in renames() if r.are_pending):
                 changes.mark_clean(batches)
             else:
+                relay.send(_HURRY)  # atomic: a packet
                 for r in renames():
                     r.send_ahead()
                 wait_for_hosts()
