@@ -92,6 +92,10 @@ class Origin(Mapped):
     """The value of sigqueue(3), as an unsigned number; missing for kill(2)."""
 
 
+MONITOR = -1
+"""In ``child signal`` and ``covered``: a deputy without a process, which only a signal to the root's process group reaches."""
+
+
 @record(frozen=True, kw_only=True)
 class ChildSignal(Message, op="child signal", by="the agent"):
     """The deputy of process ``pid`` has received a signal."""

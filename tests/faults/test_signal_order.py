@@ -81,3 +81,13 @@ def test_a_signal_during_a_move_reaches_the_shell_first_and_a_child_without_a_de
             with moving(faults, s, "n2", "after_dump"):
                 lab.run(HOME, ["kill", "-ALRM", *children, str(shell)], check=True)
             assert s.ask("p.stdout.read(), p.wait(), young.wait()") == (b"", -14, -14)
+
+
+@pytest.mark.parametrize(("to_group", "output"), [(True, b""), (False, b"went on\n")], ids=["group", "shell"])
+def test_the_command_that_a_script_has_just_started(lab: Any, to_group: bool, output: bytes) -> None:
+    script = "sleep 2.5; read line; sh -c 'echo; sleep 1; echo went on'; :"
+    with servant(lab) as home:
+        pid = home.ask(f"(p := subprocess.Popen(['mosrun', '-N', 'n2', 'sh', '-c', {script!r}], stdin=-1, stdout=-1, process_group=0)).pid")
+        lab.run(HOME, f"sleep 2.5; for i in $(seq 500); do pgrep -g {pid} mig-deputy && break; sleep 0.02; done")
+        home.do(f"p.stdin.close(); p.stdout.readline(); os.kill({-pid if to_group else pid}, signal.SIGTERM)")
+        assert home.ask("p.stdout.read(), p.wait()") == (output, -15)

@@ -30,7 +30,7 @@ from mig.deputy.convert import Deputy
 from mig.kernel import procfs
 from mig.kernel.ptrace import HARMLESS_SIGNALS
 from mig.messages import children, home
-from mig.messages.children import AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
+from mig.messages.children import MONITOR, AskPids, ChildSignal, Covered, ParentDeathSignal, Probed, Process, Processes
 from mig.messages.message import read
 from mig.pids import registry
 from mig.tasks import POLL_S, poll
@@ -110,7 +110,8 @@ class Children:
         """Return whether :meth:`update` may have work that no event announces. ``life`` is the guest's state before the last pass."""
         if self._queued or self._gap is not None or self._deputy.has_originals or life is not self._guest.life:
             return True
-        return time.monotonic() > deadline or len(self._covered[1]) != len(self._deputies.processes) or not self._deputies.are_settled()
+        covered = len(self._covered[1]) - (MONITOR in self._covered[1][:1])
+        return time.monotonic() > deadline or covered != len(self._deputies.processes) or not self._deputies.are_settled()
 
     async def update(self) -> None:
         """Give the processes of the latest scan their deputies, as far as that is possible now."""
@@ -133,7 +134,8 @@ class Children:
         epoch, waiting = self._guest.life.epoch, {m.pid for m in self._queued}.intersection(self._covered[1])
         if epoch == self._epoch or (self._can_send and not self._is_restarted):  # a restart revives processes that have no deputy
             self._created = self._deputies.created
-            before, self._covered = self._covered, (epoch, sorted(waiting.union(self._deputies.covered())))
+            monitor = [MONITOR] if self._deputies.script_monitor.deputy is not None else []
+            before, self._covered = self._covered, (epoch, sorted(waiting.union(self._deputies.covered(), monitor)))
             if self._covered != before:
                 self._keepers.send(Covered(pids=self._covered[1]))
 

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from mig import timeouts
 from mig.agent.children import spawn
-from mig.agent.children.group_monitor import GroupMonitor
+from mig.agent.children.group_monitor import GroupMonitor, ScriptMonitor
 from mig.agent.children.signal_clock import SignalClock
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
@@ -89,9 +89,11 @@ class ChildDeputies:
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
         self._monitor = GroupMonitor(self._on_group_signal)
         self._duplicates = DuplicateFilter()
+        self.script_monitor = ScriptMonitor(owner.forward)
 
     def _links(self) -> list[DeputyLink]:
-        everyone = [self._owner.root(), self._monitor.deputy, *(child.deputy for child in self._children.values())]
+        monitors = self._monitor.deputy, self.script_monitor.deputy
+        everyone = [self._owner.root(), *monitors, *(child.deputy for child in self._children.values())]
         return [d for d in everyone if d is not None and d.deputy.sock.fileno() >= 0]
 
     def set_root(self, root: Process) -> None:
@@ -204,6 +206,8 @@ class ChildDeputies:
             for ancestor in self._lineage(pid, tried):
                 await self._create(ancestor)
         self.mirror_stops()
+        if any(pid not in self.processes and self._is_in_root_group(child.process) for pid, child in self._children.items()):
+            await self.script_monitor.on_command_exit(self._owner.root(), self.root_group)
         for pid, child in list(self._children.items()):
             if pid not in self.processes and pid not in self._leaving:
                 self._end(self._children.pop(pid).deputy)
@@ -442,6 +446,7 @@ class ChildDeputies:
         """End all deputies, and wait until they have exited."""
         self.processes = {}
         self._monitor.close()
+        self.script_monitor.close()
         while self._children:
             self._end(self._children.popitem()[1].deputy)
         with contextlib.suppress(TimeoutError):

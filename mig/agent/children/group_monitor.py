@@ -2,21 +2,30 @@
 
 Under ``no_new_privs`` or a seccomp filter the root's deputy cannot choose a PID, so the agent creates the child deputies, in another
 session. But it can fork the *group monitor*: a deputy with an arbitrary PID, which only a signal to the whole group or unit reaches.
+
+A script that runs one command after another gets one too, because its present command may be too young to have a deputy.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
+import time
 from collections.abc import Callable
 
 from mig.agent.children import spawn
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
-from mig.messages.children import Origin
+from mig.kernel import procfs
+from mig.kernel.ptrace import HARMLESS_SIGNALS
+from mig.messages.children import MONITOR, ChildSignal, Origin
 
 log = logging.getLogger(__name__)
+
+_SHORT_JOB_S = 2.0
+"""A compiler driver runs commands too, and should not pay for a monitor."""
 
 
 class GroupMonitor:
@@ -56,3 +65,25 @@ class GroupMonitor:
     def _killed(self) -> None:
         self.close()
         self._on_signal(signal.SIGKILL, 0, None)
+
+
+class ScriptMonitor(GroupMonitor):
+    """Tells the keeper that a signal to the root was for its whole group. ``forward`` sends that."""
+
+    def __init__(self, forward: Callable[[ChildSignal], None]) -> None:
+        super().__init__(self._report)
+        self._forward = forward
+        self._due_at = time.monotonic() + _SHORT_JOB_S
+
+    async def on_command_exit(self, root: DeputyLink | None, pgid: int) -> None:
+        """Start the monitor at the first exit of a child in the root's group, unless the job is short so far."""
+        if root is not None and time.monotonic() > self._due_at and procfs.state(root.deputy.pid) not in ("T", "t"):
+            self._due_at = math.inf
+            try:
+                await self.start(root, pgid)
+            except (OSError, TimeoutError) as e:
+                log.info("the process group has no monitor: %r", e)
+
+    def _report(self, sig: int, sender: int, origin: Origin | None) -> None:
+        if sig != signal.SIGKILL and sig not in HARMLESS_SIGNALS:  # for SIGKILL, see mig.agent.termination.root_exit
+            self._forward(ChildSignal(pid=MONITOR, sig=sig, sender=sender, origin=origin))

@@ -16,12 +16,12 @@ from functools import partial
 from mig import wire
 from mig.cell.agent_link import AgentLink
 from mig.cell.children.scan import MIN_AGE_S, Scanner
-from mig.cell.children.signals import GroupSignals, Receiver, parents_first
+from mig.cell.children.signals import Broadcast, GroupSignals, Receiver, parents_first
 from mig.cell.guest import Guest
 from mig.cell.resources.output_order import OutputOrder
 from mig.errors import CannotMove
 from mig.kernel import procfs
-from mig.messages.children import AskPids, Cursor, Origin, Pids, Process, Processes
+from mig.messages.children import MONITOR, AskPids, Cursor, Origin, Pids, Process, Processes
 from mig.messages.message import Message
 from mig.model import ProcessFacts
 from mig.pids import registry
@@ -266,6 +266,10 @@ class ProcessReporter:
         if not pid:
             self._signal_rest_of_group(sig, origin)
             return
+        if pid == MONITOR:
+            if self._running and (found := self._group_signals.confirm(self._facts.pid, sig, sender, self._running[0].signal_time())):
+                self._sweep(*found, origin)
+            return
         self._deliver(pid, self.find(pid), sig, sender, origin, lambda: self._kill({pid}, sig, origin))
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self.repeat(pid)  # home has guessed its state, and must be told even if that has not changed
@@ -295,8 +299,14 @@ class ProcessReporter:
         if (broadcast := signals.note(_receiver(pid, here, sig), key, now, members, {self._facts.pid, *self.covered})) is None:
             return
         send()
+        self._sweep(key, broadcast, origin)
+
+    def _sweep(self, key: tuple[int, int, int], broadcast: Broadcast, origin: Origin | None) -> None:
+        """Signal the members that have no deputy, if the signal is known to be for their group."""
+        assert self._running is not None
+        signals, sig, now = self._group_signals, key[1], self._running[0].signal_time()
         for _ in range(_SWEEPS if broadcast.is_for_group else 0):
-            if not (missed := broadcast.missed(group := members())):
+            if not (missed := broadcast.missed(group := self._members(key[0]))):
                 break
             for other in filter(missed.__contains__, parents_first(group)):
                 broadcast.reach(_receiver(other, self._host_pids.get(other), sig))

@@ -53,10 +53,12 @@ class Broadcast:
     reached: set[int] = field(default_factory=set)
     running: set[int] = field(default_factory=set)
     """The reached processes that keep running."""
+    is_confirmed: bool = False
+    """Whether the monitor of the group has got the signal too."""
 
     @property
     def is_for_group(self) -> bool:
-        return len(self.reached) >= 2 and not self.awaited
+        return (len(self.reached) >= 2 or self.is_confirmed) and not self.awaited
 
     def reach(self, receiver: Receiver) -> None:
         """Record that a process gets the signal now."""
@@ -106,6 +108,14 @@ class GroupSignals:
         broadcast.awaited &= covered
         broadcast.reach(receiver)
         return broadcast
+
+    def confirm(self, root: int, sig: int, sender: int, now: float) -> tuple[tuple[int, int, int], Broadcast] | None:
+        """Note the report of the monitor of the root's group, which follows the root's. Return None if it tells nothing new."""
+        for key, b in self._open.items():
+            if key[1:] == (sig, sender) and root in b.reached and now - b.since < WINDOW_S and not b.is_for_group:
+                b.is_confirmed = True
+                return key, b
+        return None
 
     def key_awaiting(self, pid: int, sig: int, sender: int) -> tuple[int, int, int] | None:
         """Return the key for the report of a process that has exited, so that its group is unknown."""
