@@ -126,10 +126,11 @@ class SignalBarrier:
                     forwarder.forward_stops()
             deputies -= reported
             is_queued = self._guest.life.can_signal and any(forwarder.has_queued_signals for forwarder in self._forwarders())
-            if not deputies and not is_queued:
+            is_late = time.monotonic() > deadline
+            if not deputies and (is_late or not is_queued):  # a flood keeps the queue filled with later signals
                 await self._confirm()
                 return
-            if time.monotonic() > deadline:
+            if is_late:
                 self._warn("input may have reached it before an earlier signal, because a deputy did not run; check its results")
                 return
             await asyncio.sleep(delay)

@@ -10,7 +10,7 @@ import pytest
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
-from tests.support.lab.helpers import migrate, servant
+from tests.support.lab.helpers import GUESTS, migrate, servant
 from tests.support.waiting import PATIENCE
 
 _READER = "import os, signal; signal.signal(15, lambda *_: os._exit(9)); os.write(1, b'\\n'); os.read(0, 1); os.write(1, b'complete')"
@@ -62,3 +62,11 @@ def test_sigkill_ends_the_move_with_its_reason(lab: LabUnderTest, faults: Faults
         faults.wait("n2", "before_freeze")
         lab.signal("n1", s.pid, signal.SIGKILL)
         assert s.wait() == 137 and "was killed" in str(move.exception())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_jobs_that_end_at_random_moments_have_the_status_of_a_local_process(lab: LabUnderTest, seed: int) -> None:
+    drivers = [lab.spawn("n1", f"python3 {GUESTS}/random_endings.py {seed}.{i} 40; echo status $?") for i in range(3)]
+    lab.wait_for(lambda: not any(lab.alive("n1", pid) for pid in drivers), "all jobs end", timeout=500)
+    assert (output := "".join(lab.output("n1", pid) for pid in drivers)) == "status 0\n" * 3, output
