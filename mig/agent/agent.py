@@ -173,7 +173,7 @@ class Agent:
                 self.moves.answer(instruction)
             case lc.SendSignals():
                 self.checkpoints.on_signals_sent()
-                self._barrier.trigger()
+                self._barrier.before_queued_signals()
                 self.signals.flush()
                 self.children.flush()
             case lc.DropKeepers(kill=kill):

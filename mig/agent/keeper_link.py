@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections import deque
 from typing import Any
 
 from mig import timeouts, wire
@@ -21,7 +20,6 @@ from mig.trust import relay_control
 
 INPUT = (home.Signal, ChildSignal, cell_network.Datagram, semaphores.Exchanged, semaphores.Woken)
 """The messages that reach the guest itself. Only they pass the input barrier, because an invalidation may be waiting for the others."""
-_MOST_UNHANDLED = 1024
 
 
 class KeeperLink:
@@ -45,11 +43,8 @@ class KeeperLink:
         """See :attr:`mig.messages.home.Running.prints`."""
         self.confirms_signals = False
         """See :attr:`mig.messages.home.Running.confirms_signals`."""
-        self._has_unconfirmed = False
-        self._confirmations = 0  # outstanding
-        self._reading = asyncio.Lock()
-        self._unhandled: deque[wire.Map] = deque()
-        self._error: EOFError | OSError | None = None
+        self._signals_sent = self._signals_asked = self._signals_confirmed = 0
+        self._has_confirmed = asyncio.Event()
         self.clock_offset = 0
         """Nanoseconds by which this keeper's given monotonic clock (:class:`mig.messages.cell_setup.Clocks`) is ahead of ours."""
 
@@ -74,52 +69,36 @@ class KeeperLink:
 
     async def send(self, m: Message) -> None:
         """Send one message; raises ``OSError`` when the keeper is gone."""
-        self._has_unconfirmed |= isinstance(m, home.Signal | ChildSignal | home.Kill)
+        self._signals_sent += isinstance(m, home.Signal | ChildSignal | home.Kill)
         async with self._lock:
             if isinstance(m, INPUT):
                 relay_control.hold_next(self.sock)
             await wire.asend(self.sock, **m.to_map())
 
     async def confirm_signals(self) -> None:
-        """Return when the keeper has delivered the signals that were sent so far, or is gone. Cancelling this loses a message.
-
-        It reads ahead, because the handler of an earlier message may be waiting for input that is held until then.
-        """
-        if self._has_unconfirmed:
-            self._has_unconfirmed = False
-            self._confirmations += 1
+        """Return when the keeper has delivered the signals that were sent so far. It may never do so."""
+        if (serial := self._signals_sent) > self._signals_asked:
+            self._signals_asked = serial
             with contextlib.suppress(OSError):  # the reader of this link reports its end
-                await self.send(home.ConfirmSignals())
-        while self._confirmations > 0 and self._error is None and len(self._unhandled) < _MOST_UNHANDLED:
-            async with self._reading:
-                if self._confirmations > 0:
-                    await self._read()
+                await self.send(home.ConfirmSignals(serial=serial))
+        while self._signals_confirmed < serial:
+            self._has_confirmed.clear()
+            await self._has_confirmed.wait()
+
+    async def read_confirmations(self, connection: socket.socket) -> None:
+        """Read the answers to ``confirm signals`` until the keeper closes ``connection``, and close it."""
+        with connection, contextlib.suppress(OSError, EOFError):
+            while True:
+                self._signals_confirmed = home.SignalsConfirmed.from_map(await wire.arecv(connection)).serial
+                self._has_confirmed.set()
 
     async def receive(self) -> wire.Map:
         """Return the next message. Raises ``EOFError`` or ``OSError`` when the keeper is gone."""
-        while not self._unhandled:
-            if self._error is not None:
-                raise self._error
-            async with self._reading:
-                if not self._unhandled:
-                    await self._read()
-        return self._unhandled.popleft()
-
-    async def _read(self) -> None:
-        if self._error is not None:
-            return
-        try:
-            m = await wire.arecv(self.sock)
-        except (EOFError, OSError) as e:
-            self._error = e
-            return
-        if m.get("op") == home.SignalsConfirmed.op:
-            self._confirmations -= 1
-        elif m.get("op") not in (home.Looked.op, home.Printed.op):
-            self._received_at = time.monotonic()
-            self._unhandled.append(m)
-        elif (answer := self._answers.pop(m["op"], None)) is not None:
-            answer.set_result(m)
+        while (m := await wire.arecv(self.sock)).get("op") in (home.Looked.op, home.Printed.op):
+            if (answer := self._answers.pop(m["op"], None)) is not None:
+                answer.set_result(m)
+        self._received_at = time.monotonic()
+        return m
 
     async def look(self) -> dict[str, Any]:
         """Ask the keeper for the guest's present facts, including the reasons against a move. An older keeper yields an empty result."""
@@ -148,13 +127,6 @@ class KeeperLink:
         """
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
-
-    async def finish(self) -> None:
-        """Close the connection once nothing reads it."""
-        if self._reading.locked():
-            self.hang_up()
-        async with self._reading:
-            self.close()
 
     def close(self) -> None:
         """Close the connection; idempotent."""

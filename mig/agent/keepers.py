@@ -31,6 +31,7 @@ class Keepers:
     ) -> None:  # fmt: skip
         self._guest, self._on_connect, self._on_message, self._on_close = guest, on_connect, on_message, on_close
         self.listener = KeeperListener(os.urandom(32), self._accept, on_service)
+        self.listener.on_confirmations = self._accept_confirmations
         self._links: dict[int, KeeperLink] = {}
 
     @property
@@ -80,6 +81,12 @@ class Keepers:
         self._guest.post(KeeperConnected(k.epoch))
         self._guest.tasks.spawn(self._read(k))
 
+    def _accept_confirmations(self, connection: socket.socket, epoch: int) -> None:
+        if (k := self._links.get(epoch)) is None:
+            connection.close()
+        else:
+            self._guest.tasks.spawn(k.read_confirmations(connection))
+
     async def _read(self, k: KeeperLink) -> None:
         with contextlib.suppress(EOFError, OSError):
             while True:
@@ -87,7 +94,7 @@ class Keepers:
                 if self._links.get(k.epoch) is not k:
                     break  # the link was dropped while this message was in flight
                 await self._dispatch(k, m)
-        await k.finish()
+        k.close()
         # An aborted move and its retry have the same epoch.  The end of the first one's link, which may be noticed late, means nothing.
         if self._links.get(k.epoch) is k:
             del self._links[k.epoch]

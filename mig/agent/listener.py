@@ -51,6 +51,7 @@ class KeeperListener:
     def __init__(self, token: bytes, on_keeper: Callable[[KeeperLink], None], on_service: Callable[[socket.socket, Hello], None]) -> None:
         """``on_service`` gets each connection that a keeper makes for a unix service at home (:mod:`mig.agent.resources.services`)."""
         self.token, self.on_keeper, self.on_service = token, on_keeper, on_service
+        self.on_confirmations: Callable[[socket.socket, int], None] = lambda connection, epoch: connection.close()
         self.hosts: dict[int, int] = {}
         """The id of the node that has the cell of each epoch."""
         self.moves: dict[int, str] = {}
@@ -160,6 +161,8 @@ class KeeperListener:
                 self._keepers.add(epoch)
                 relay_control.hold_next(s)  # exempts it from the input barrier: see keeper_link.INPUT
                 self.on_keeper(KeeperLink(s, epoch, hello.boot or ""))
+            elif hello.kind == "signals":
+                self.on_confirmations(s, epoch)
             elif hello.kind == "service":
                 self.on_service(s, hello)
             else:

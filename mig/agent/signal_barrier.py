@@ -57,6 +57,7 @@ class SignalBarrier:
         self._deputies: weakref.WeakValueDictionary[int, DeputyLink] = weakref.WeakValueDictionary()
         self._keys = itertools.count(1)
         self._epoll = self._trigger = -1
+        self._relay: socket.socket | None = None
         self._resources = contextlib.ExitStack()
 
     def watch(self, deputy: DeputyLink) -> None:
@@ -69,9 +70,16 @@ class SignalBarrier:
             log.warning("input may overtake the signals to process %d: %r", deputy.deputy.pid, e)
 
     def trigger(self) -> None:
-        """Hold the next input as after a signal. Call this before signals are sent that were queued during a move."""
+        """Hold the next input and file replies as after a signal."""
         if self._trigger >= 0:
             os.eventfd_write(self._trigger, 1)
+
+    def before_queued_signals(self) -> None:
+        """Hold the next input. File replies pass: a new cell's process that sends the signals first closes the files of the restore."""
+        self.trigger()
+        if self._relay is not None:
+            with contextlib.suppress(OSError):  # the relay has died, or is far behind; the replies then time out
+                self._relay.send(bytes(8))  # atomic: a packet
 
     def _open(self) -> None:
         if self._epoll >= 0:
@@ -85,6 +93,7 @@ class SignalBarrier:
             with theirs:
                 relay_control.order_signals(theirs.fileno(), epoll.fileno())
             self._epoll, self._trigger, self._resources = epoll.fileno(), trigger, stack.pop_all()
+        self._relay = ours
         self._guest.tasks.spawn(self._serve(ours))
 
     async def _serve(self, relay: socket.socket) -> None:

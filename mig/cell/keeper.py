@@ -123,8 +123,8 @@ class Keeper(RunningKeeper):
                 self.guest.note_signal(at, more=bool(more))
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
                 self._acknowledge(serial, None, sig)
-            case home.ConfirmSignals():
-                self._after_signals(lambda: self._tasks.spawn(self.tell_agent(home.SignalsConfirmed())))
+            case home.ConfirmSignals(serial=request):
+                self._after_signals(partial(self._confirmations.confirm, request))
             case home.NoMoreSignals():
                 self._after_signals(self.guest.held_pipes.release)
             case home.Print() as warnings:

@@ -16,11 +16,12 @@ from functools import partial
 from mig import job_stderr, losses, timeouts
 from mig.agent.cgroups import FROZEN
 from mig.agent.termination.exit_report import STDERR_LINGER_S
-from mig.cell import late_stops, lease, older_home, survivors, wall_clock
+from mig.cell import agent_link, late_stops, lease, older_home, survivors, wall_clock
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
 from mig.cell.namespaces.cell import Exited, Stopped
+from mig.cell.signal_confirmations import SignalConfirmations
 from mig.cell.survivors import Survivors
 from mig.checkpoints import CUT_OFF
 from mig.checkpoints.lease import SILENT_S
@@ -68,6 +69,7 @@ class RunningKeeper(DestinationKeeper):
         self.holding = self._has_reported_skew = False
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals(lambda warning: self.guest.warnings.append(warning))
+        self._confirmations = SignalConfirmations(lambda: agent_link.connect(self.home, self.request, kind="signals"))
         self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
     async def _receive_guest(self) -> None:
@@ -153,6 +155,7 @@ class RunningKeeper(DestinationKeeper):
         if self.host_cgroups is not None:
             self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
+        self._tasks.spawn(self._confirmations.run())
         self._tasks.spawn(self.tracers.restored_mappings.run(self.guest.pids, self.guest.warnings.append))
         self._tasks.spawn(lasting(self.buffers.run, 1.0))
         if away:

@@ -42,7 +42,8 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     epoch: int
     """The epoch of the stay to which the connection belongs."""
     kind: str
-    """``keeper``: for the messages below; ``channel``: for a pipe, a terminal or a socket; ``service``: to a service at home."""
+    """``keeper``: for the messages below; ``channel``: for a pipe, a terminal or a socket; ``service``: to a service at home;
+    ``signals``: for ``signals confirmed``."""
     id: int | None = None
     """The ID of the pipe, terminal or socket, or ``TUNNEL`` for IP packets. For a ``service``: the PID of a reverse deputy."""
     number: int | None = None
@@ -230,12 +231,17 @@ class Print(Message, op="print", by="the agent", answered=(Printed,)):
 
 @record(frozen=True, kw_only=True)
 class SignalsConfirmed(Message, op="signals confirmed", by="the keeper"):
-    """The answer to ``confirm signals``."""
+    """The answer to ``confirm signals``, on a connection of the kind ``signals``."""
+
+    serial: int
+    """That of the latest request."""
 
 
 @record(frozen=True, kw_only=True)
 class ConfirmSignals(Message, op="confirm signals", by="the agent", answered=(SignalsConfirmed,)):
     """Answer once the earlier signals are delivered. Home holds the guest's input meanwhile."""
+
+    serial: int
 
 
 @record(frozen=True, kw_only=True)

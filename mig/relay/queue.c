@@ -262,7 +262,7 @@ void queue_confirm(uint64_t count)
 
 void behind_output(struct conn *c)
 {
-	if (!sender || behind_has(c))
+	if (!sender || behind_has(c) || c->ignores_writes)
 		return;
 	if (promised > confirmed)
 		c->ticket = promised;

@@ -24,6 +24,7 @@
  *   'Y'       The descriptors are detached mounts of the host's /usr and, optionally, /opt (local_copies.c).
  *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
  *   'U', 'K'  Exempt the connection with that number from release_order.c, or close the descriptor when output would pass that.
+ *   'Z'       Exempt the connection with that number from that, and from waiting for writes.
  *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
  *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.
@@ -290,10 +291,12 @@ static int handle_command(void)
 			c->dead = 1;
 		return 1;
 	}
-	if (order.what == 'J') {
+	if (order.what == 'J' || order.what == 'Z') {
 		struct conn *c = find_conn(order.number);
-		if (c)
+		if (c && order.what == 'J')
 			c->carries_replies = 1;
+		else if (c)
+			c->ignores_writes = c->ignores_releases = c->again = 1, c->ticket = c->release_mark = 0;
 		return 1;
 	}
 	if (order.what == 'O') {

@@ -66,6 +66,7 @@ struct conn {
 	uint64_t signal_ticket;   /* likewise, until the keeper has delivered earlier signals (signal_order.c) */
 	long signal_held_at;      /* since when */
 	int carries_replies;      /* it is one of the file server's for requests */
+	int ignores_writes;       /* its data never waits for the output barrier */
 	uint64_t release_mark;    /* likewise, until home has freed the locks of the files closed before it (release_order.c) */
 	int ignores_releases;     /* its data never waits for that */
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */

@@ -5,14 +5,16 @@
  * against the signals of the process that waits, so this one keeps a signal pending.
  *
  * After each read from the owner or its file server, one epoll_wait(2) tells whether a deputy was signalled. If so, the agent gets a u64
- * ticket and the keys of those deputies, and the data waits until the agent echoes the ticket.
+ * ticket and the keys of those deputies, and the data waits until the agent echoes the ticket. Ticket 0 from the agent exempts file replies
+ * from the signals so far.
  */
 #include "relay.h"
 #include <signal.h>
 #include <unistd.h>
 
 enum { AT_ONCE = 64 };
-/* A signal may wait for an invalidation, and that for a lookup that holds its directory's lock. So replies wait less long meanwhile. */
+/* The delivery may itself need replies, so after one has timed out, none waits for that signal. It may also wait for an invalidation, and
+ * that for a lookup that holds its directory's lock. So replies wait less long meanwhile. */
 enum { REPLY_MS = 2000, INVALIDATING_MS = 100 };
 
 static int agent = -1, deputies = -1;
@@ -56,7 +58,9 @@ void signal_order_receive(void)
 {
 	uint64_t ticket;
 	ssize_t n = agent < 0 ? 0 : recv(agent, &ticket, sizeof ticket, MSG_DONTWAIT);
-	if (n == sizeof ticket)
+	if (n == sizeof ticket && !ticket)
+		signal_order_spare_replies();
+	else if (n == sizeof ticket)
 		release(ticket);
 	else if (n >= 0 || !would_block())
 		disconnect();
@@ -109,7 +113,9 @@ int signal_order_timeout(void)
 		if (!c->signal_ticket || !c->carries_replies)
 			continue;
 		timeout = INVALIDATING_MS / 4;
-		if (now_ms() - c->signal_held_at >= (barrier_holds_keeper() ? INVALIDATING_MS : REPLY_MS))
+		if (now_ms() - c->signal_held_at >= REPLY_MS)
+			signal_order_spare_replies();
+		else if (now_ms() - c->signal_held_at >= INVALIDATING_MS && barrier_holds_keeper())
 			c->signal_ticket = 0, c->again = 1;
 	}
 	return timeout;

@@ -22,7 +22,7 @@ _TUN, _QUEUE, _PAUSE, _RESUME, _COUNT = b"T", b"N", b"P", b"R", b"Q"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
 _IGNORE_RELEASES, _RELEASED, _LOCAL_COPIES = b"U", b"K", b"Y"
-_SIGNAL_ORDER, _REPLIES = b"V", b"J"
+_SIGNAL_ORDER, _REPLIES, _IGNORE_BARRIERS = b"V", b"J", b"Z"
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
 _PACKETS = struct.Struct("=QcBHHxx")
@@ -242,6 +242,13 @@ def ignore_releases(ours: socket.socket, *first_lock: int) -> None:
     with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
         if _relay is not None:
             socket.send_fds(_relay.control, [_ORDER.pack(number_of(ours), _IGNORE_RELEASES)], first_lock)  # atomic: a packet
+
+
+def ignore_barriers(ours: socket.socket) -> None:
+    """Let the data on the connection ``ours`` overtake the guest's writes and closes."""
+    with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
+        if _relay is not None:
+            _relay.control.send(_ORDER.pack(number_of(ours), _IGNORE_BARRIERS))  # atomic: a packet
 
 
 async def released() -> None:
