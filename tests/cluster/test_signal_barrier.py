@@ -136,3 +136,24 @@ def wait_for_gate(lab: Any, home: Servant, pid: int) -> None:
     """Wait until the agent holds a write end of the guest's standard input, for at most a second."""
     pipe, agent = home.ask("os.fstat(p.stdin.fileno()).st_ino"), row(lab, "n1", pid)["helper"]
     lab.run("n1", f"for i in $(seq 100); do ls -l /proc/{agent}/fd | grep -q '^l-w.*{pipe}' && break; sleep 0.01; done")
+
+
+_WRITER = """
+import os, signal, tempfile, threading
+signal.signal(signal.SIGUSR1, lambda *_: None)
+def write(log):
+    while True: os.pwrite(log.fileno(), b"line", 0)
+threading.Thread(target=write, args=(tempfile.TemporaryFile(),), daemon=True).start()
+os.write(2, b"reads\\n")
+while os.read(0, 1): os.write(2, b".")
+"""
+
+
+def test_signals_do_not_stall_a_guest_with_unconfirmed_writes(lab: Any) -> None:
+    """A confirmation that waited for the held replies would make each round time out, and all of them outlast the test's patience."""
+    with servant(lab) as home:
+        home.do(f"os.environ['WRITER'] = {_WRITER!r}")
+        start(home, f'exec mosrun -N n2 {PYTHON} -c "$WRITER"')
+        one_round = "(p.send_signal(signal.SIGUSR1), os.write(p.stdin.fileno(), b'.'), p.stderr.read(1))[2]"
+        assert home.ask(f"b''.join({one_round} for _ in range(300))") == b"." * 300
+        assert home.ask("p.stdin.close(), p.stderr.read(), p.wait()")[1:] == (b"", 0)
