@@ -17,11 +17,10 @@ from mig.cell.resources.call_warnings import CallWarnings
 from mig.kernel import procfs
 from mig.messages.migration import HomesPart
 from mig.pids.ranges import singles
+from mig.shells import is_shell
 
 log = logging.getLogger(__name__)
 
-_SHELLS = frozenset({"sh", "ash", "dash", "bash", "busybox", "zsh", "ksh", "ksh93", "mksh", "csh", "tcsh", "fish"})
-"""The programs that call getppid(2) when they start, whether or not they use ``$PPID``."""
 _START_UP_NS = 1_000_000_000
 """How long after an exec a call of getppid(2) counts only if the program turns out to be no shell."""
 
@@ -119,7 +118,7 @@ class ParentExit:
 
 
 def _may_be_shell(pid: int) -> bool:
-    return (name := procfs.program(pid)) is None or name.partition("-")[0] in _SHELLS  # bash-static, zsh-5.9
+    return (name := procfs.program(pid)) is None or is_shell(name)
 
 
 def _may_orphan(guest: Guest) -> bool:
