@@ -13,7 +13,7 @@ from __future__ import annotations
 import fcntl
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from mig.kernel import clocks, libc, pidfd, procfs
@@ -22,6 +22,7 @@ _TARGET = "anon_inode:[timerfd]"
 _ABSTIME, _CANCEL_ON_SET = 1, 2
 _SET_TICKS = 0x40085400
 _S = 10**9
+_PROMPT_NS, _TRIES = 500_000, 5
 _BASES = {8: time.CLOCK_REALTIME, 9: time.CLOCK_BOOTTIME}
 """The clocks behind ``CLOCK_REALTIME_ALARM`` and ``CLOCK_BOOTTIME_ALARM``."""
 _STATE = re.compile(rb"clockid: (\d+)\nticks: (\d+)\nsettime flags: (\d+)\nit_value: \((\d+), (\d+)\)\nit_interval: \((\d+), (\d+)\)")
@@ -58,13 +59,15 @@ def deadlines(targets: procfs.Targets) -> dict[int, list[int]]:
     for pid, its in targets.items():
         for fd in (fd for fd, to in its.items() if to == _TARGET):
             with pidfd.borrowed(pid, fd) as ours:
-                libc.timerfd_gettime(ours)
-                state = _STATE.search(procfs.read(f"/proc/self/fdinfo/{ours}"))
-            assert state is not None
-            clock, ticks, flags, seconds, ns, every_s, every_ns = map(int, state.groups())
+                for _ in _until_prompt():
+                    libc.timerfd_gettime(ours)
+                    state = _STATE.search(procfs.read(f"/proc/self/fdinfo/{ours}"))
+                    assert state is not None
+                    clock, ticks, flags, seconds, ns, every_s, every_ns = map(int, state.groups())
+                    now = _now(pid, clock, flags)
             interval = every_s * _S + every_ns
             if left := seconds * _S + ns or (interval if ticks else 0):
-                due = _now(pid, clock, flags) + left
+                due = now + left
                 if max(due, interval, ticks) < 1 << 63:  # else it never expires, and does not fit a message
                     found.setdefault(procfs.inner(pid), []).extend(Deadline(fd, clock, flags, due, interval, ticks))
     return found
@@ -76,11 +79,21 @@ def rearm(pid: int, fields: list[int]) -> None:
         return
     for timer in map(Deadline._make, zip(*[iter(fields)] * len(Deadline._fields), strict=False)):
         with pidfd.borrowed(pid, timer.fd) as ours:
-            left, ticks = timer.at(_now(pid, timer.clock, timer.flags))
-            base = time.clock_gettime_ns(_BASES.get(timer.clock, timer.clock)) if left and timer.flags & _ABSTIME else 0
-            libc.timerfd_settime(ours, timer.flags, base + left, timer.interval)
+            for _ in _until_prompt():
+                left, ticks = timer.at(_now(pid, timer.clock, timer.flags))
+                base = time.clock_gettime_ns(_BASES.get(timer.clock, timer.clock)) if left and timer.flags & _ABSTIME else 0
+                libc.timerfd_settime(ours, timer.flags, base + left, timer.interval)
             if ticks:
                 fcntl.ioctl(ours, _SET_TICKS, ticks.to_bytes(8, "little"))
+
+
+def _until_prompt() -> Iterator[None]:
+    """Repeat a loop's body if it was preempted. The timer is late by the time between its state and the reading of the clock."""
+    for _ in range(_TRIES):
+        began = time.monotonic_ns()
+        yield
+        if time.monotonic_ns() - began < _PROMPT_NS:
+            return
 
 
 def _now(pid: int, clock: int, flags: int) -> int:

@@ -118,6 +118,7 @@ class ParentExit:
 
 
 def _may_be_shell(pid: int) -> bool:
+    """Shells call getppid(2) when they start, whether or not they use ``$PPID``."""
     return (name := procfs.program(pid)) is None or is_shell(name)
 
 
