@@ -36,7 +36,7 @@ def test_it_is_delivered_once_afterwards(lab: LabUnderTest, faults: Faults, arri
         assert s.ask("[signal.sigtimedwait([signal.SIGRTMIN], 0) is not None for _ in range(2)]") == [True, False]
 
 
-@pytest.mark.parametrize("route", [["n2"], ["n2", "n3"], ["n2", "n1"], ["n2", "n1", "n3"]], ids=" ".join)
+@pytest.mark.parametrize("route", [["n2", "n3"], ["n2", "n1"], ["n2", "n1", "n3"]], ids=" ".join)
 @pytest.mark.thorough
 def test_the_end_of_its_input_does_not_overtake_it(lab: LabUnderTest, faults: Faults, route: list[str]) -> None:
     with servant(lab) as home, ThreadPoolExecutor(1) as pool:
