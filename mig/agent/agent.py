@@ -373,7 +373,7 @@ class Agent:
         g = self.guest
         k.delivers_origins, k.rescans, k.keeps_datagrams = bool(m.origins), bool(m.rescans), bool(m.keeps_datagrams)
         k.confirms_signals = bool(m.confirms_signals)
-        self.moves.on_arrival(k.epoch, m.proxied)
+        self.moves.on_running(k, m.proxied)
         k.prints = bool(m.prints)
         self.children.on_running(k.epoch)
         self.parts.on_running(k)

@@ -36,19 +36,23 @@ def test_it_is_delivered_once_afterwards(lab: LabUnderTest, faults: Faults, arri
         assert s.ask("[signal.sigtimedwait([signal.SIGRTMIN], 0) is not None for _ in range(2)]") == [True, False]
 
 
-@pytest.mark.parametrize("route", [["n2", "n3"], ["n2", "n1"], ["n2", "n1", "n3"]], ids=" ".join)
+@pytest.mark.parametrize(
+    ("route", "stall"),
+    [("n2", "n1 after_dump"), *((route, f"{route[-2:]} at_barrier") for route in ("n2", "n2 n3", "n2 n1", "n2 n1 n3"))],
+)
 @pytest.mark.thorough
-def test_the_end_of_its_input_does_not_overtake_it(lab: LabUnderTest, faults: Faults, route: list[str]) -> None:
+def test_the_end_of_its_input_does_not_overtake_it(lab: LabUnderTest, faults: Faults, route: str, stall: str) -> None:
+    *stays, last = route.split()
     with servant(lab) as home, ThreadPoolExecutor(1) as pool:
         pid = home.ask(f"(p := subprocess.Popen(['python3', '-Sc', {_READER!r}], stdin=-1, stdout=-1)).pid")
         home.do("p.stdout.readline()")
-        for node in route[:-1]:
+        for node in stays:
             migrate(lab, pid, node)
-        faults.set(route[-1], "at_barrier", "hang")
-        move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=pid, to=route[-1])
-        lab.wait_for(lambda: faults.hit(route[-1], "at_barrier"), "its copy is restored")
+        faults.set(*stall.split(), "hang")
+        move = pool.submit(lab.ask, "n1", "migrate", wait=PATIENCE, pid=pid, to=last)
+        faults.wait(*stall.split())
         home.do("p.terminate(); p.stdin.close()")
-        faults.clear(route[-1], "at_barrier")
+        faults.clear(*stall.split())
         move.exception()
         assert home.ask("p.stdout.read(), p.wait()") == (b"", 9)
 

@@ -74,6 +74,7 @@ class MoveCoordinator:
         self._has_stored_locks = False  # whether the file server holds locks for a guest that is stored
         self._source: HomeSource | ExecSource | None = None  # of the first move, until it has served all memory
         self._serving: asyncio.Future[None] | None = None
+        self._has_run = asyncio.Event()
         self._host_boots: set[str] = set()  # boot ids of the host that do not mean that it has rebooted under the guest
 
     async def move(self, wanted: orders.Move, reply: Reply) -> None:
@@ -166,7 +167,6 @@ class MoveCoordinator:
         runner = Runner(source, exec_source.PLAN, progress=order.progress, doubt=self.on_doubt)
         result = await runner.run(order.wanted.timeout)
         if result.outcome is Outcome.ARRIVED:
-            self._defer_eof()
             self._begin_stay(order, source.facts)
             self._deputy.replace_starter(g.starter)
         await source.settled(result.outcome)
@@ -180,7 +180,8 @@ class MoveCoordinator:
         externals = self._resources.externals
 
         async def release() -> None:
-            await self._guest.until(lambda life: life.move is not Move.SETTLING)
+            await self._guest.until(lambda life: not life.is_moving)
+            await self._has_run.wait()  # that report says whether the keeper confirms signals
             await externals.eof_gates.deliver_signals()
             externals.defer_eof(False)
 
@@ -199,7 +200,6 @@ class MoveCoordinator:
     async def _settle(self, source: HomeSource, order: MoveOrder) -> None:
         """After the commit, convert the original into the deputy."""
         g = self._guest
-        self._defer_eof()
         self._begin_stay(order, source.facts)
         await g.watchers.changed()
         for notice in await source.last_search.notices():
@@ -414,11 +414,18 @@ class MoveCoordinator:
         if self._guest.life.word == Move.IN_DOUBT.value:
             await order.answer_unknown()
 
+    def on_running(self, k: KeeperLink, proxied: list[int]) -> None:
+        """Handle a keeper's report that the guest runs in its cell."""
+        self._has_run.set()
+        self.on_arrival(k.epoch, proxied)
+
     def on_arrival(self, epoch: int, proxied: list[int], *, stored: home.Stored | None = None) -> None:
         """Switch to the cell of ``epoch``, in which the externals ``proxied`` go through the agent, or where the guest is ``stored``."""
         g, network = self._guest, self._resources.network
         if epoch <= g.life.epoch:
             return
+        if not g.life.epoch and self._source is not None:  # the keeper's report may come before the source's
+            self._defer_eof()
         self._has_stored_locks = stored is not None and stored.has_locks
         if stored:
             self._set_host(g.node, {g.node.boot})

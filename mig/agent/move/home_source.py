@@ -122,6 +122,7 @@ class HomeSource(SourceBase):
                     self.home.resources.network.hold_here(self.inet)
                     self._buffers.before_dump(self.inet)
             case Step.DUMP:
+                self.prefixes = self.home.resources.externals.peek_input()  # later input may follow a signal that the images lack
                 await self._dump()
                 self.home.resources.pipes.take(pipe_data.unread(self.img))
             case Step.LOCKS:
@@ -132,7 +133,6 @@ class HomeSource(SourceBase):
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
                 await self.home.resources.keep_names(self.names)
-                self.prefixes = self.home.resources.externals.peek_input()
                 self.home.resources.externals.skip(self.prefixes)
                 await self.ship(self.prefixes)
             case Step.RESTORE:
