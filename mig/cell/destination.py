@@ -100,6 +100,8 @@ class DestinationKeeper(PreparingKeeper):
         # While the source commits: steps that cannot fail unless the connection to home does.
         self._home_cgroups.restored(cell.restored)
         self.settings.apply(self.guest.pids(), at_home=self.home.id == self.node.id, trusted=self.agreed.root_allowed)
+        has_run = self.facts.uses != features.NOTHING.text
+        self.tracers.cpus.begin(self.settings, self.guest.pids() if has_run else (), at_home=self.home.id == self.node.id)
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})

@@ -137,6 +137,7 @@ class RunningKeeper(DestinationKeeper):
         if self.request.start is None:
             self._tasks.spawn(self.tracers.on_resumed(self.guest))
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
+        self._tasks.spawn(lasting(partial(self.tracers.cpus.run, self.guest.pids)))
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.on_root_name = self._rename
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding, self.proxies.order)
@@ -396,7 +397,7 @@ class RunningKeeper(DestinationKeeper):
             await self.tracers.parent_death.flush(self.guest, self.tell_agent)
         warnings = self.tracers.take_warnings() + losses.take_warnings(self.node.name)
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in warnings]
-        notices += self.tracers.cpu_clocks.take()
+        notices += self.tracers.cpu_clocks.take() + self.tracers.cpus.take()
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
         if not self.held:  # CRIU changes the registers
             self.tracers.opens.check()

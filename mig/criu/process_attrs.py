@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import losses
+from mig.cpu import numbers
 from mig.criu import hide_memory, images, io_uring, layout, pkeys, timers
 from mig.deputy.restart_syscalls import FUTEX_CMD_MASK, NR_FUTEX
 from mig.kernel import libc, procfs, robust
@@ -42,7 +43,7 @@ _KEYS = "memory protection key"
 _PI_FUTEXES = {6: 1, 7: 1, 8: 1, 11: 2, 12: 2, 13: 1}
 """How many futexes FUTEX_LOCK_PI, UNLOCK_PI, TRYLOCK_PI, WAIT_REQUEUE_PI, CMP_REQUEUE_PI and LOCK_PI2 take."""
 _LATER = 0
-"""A pseudo TID for the attributes of threads that are created later."""
+"""A pseudo TID for the attributes of threads that are created later, and of the whole job."""
 
 
 @record()
@@ -57,6 +58,7 @@ class Setting(Mapped):
     slice: int = 0  # ns of the scheduler's; 0: the ordinary one
     futexes: list[int] = field(default_factory=list)  # addresses of its robust mutexes, and of the priority-inheriting call that it is in
     cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
+    fewest_cpus: int = 0  # of the whole job: the smallest CPU count among its nodes so far; 0: an older version does not tell
     core: int = CORE
     personality: int = 0
     merges: bool = False  # equal pages with others (PR_SET_MEMORY_MERGE)
@@ -94,6 +96,8 @@ class Settings:
 
     def __init__(self, came: list[Setting] | None = None) -> None:
         self.came = came
+        self.imposed: list[set[int]] = []
+        """The CPU masks that threads have from :mod:`mig.cell.resources.cpu_confinement`, and not by their own choice."""
 
     @classmethod
     def from_wire(cls, settings: Any) -> Settings:
@@ -126,12 +130,12 @@ class Settings:
                         _memory(pid, s)
                     if tid == pid and pid in ringed:
                         s.rings, s.ring_places = io_uring.packed(io_uring.read(pid)), io_uring.places()
-                    bound = os.sched_getaffinity(tid)
-                    s.cpus = sorted(bound) if bound < everywhere else [] if at_home else brought.get(s.tid, brought.get(_LATER, []))
+                    bound, earlier = os.sched_getaffinity(tid), brought.get(s.tid, brought.get(_LATER, []))
+                    s.cpus = earlier if bound in self.imposed else sorted(bound) if bound < everywhere else [] if at_home else earlier
                     found.append(s)
         masks = {tuple(s.cpus) for s in found}
-        if masks != {()} and len(masks) == 1:
-            found.append(Setting(_LATER, cpus=found[0].cpus))
+        here = numbers.count()
+        found.append(Setting(_LATER, cpus=found[0].cpus if len(masks) == 1 else [], fewest_cpus=min(self.fewest_cpus or here, here)))
         return [s for s in found if len(s.to_map()) > 1]
 
     # -- the destination -------------------------------------------------------------------------------------------------------
@@ -182,10 +186,20 @@ class Settings:
                     if e.errno != errno.EFAULT:  # else it is not mapped, and the call fails as it would have
                         raise
 
+    @property
+    def fewest_cpus(self) -> int:
+        """The smallest CPU count among the job's earlier nodes, or 0 if that is unknown."""
+        return max((s.fewest_cpus for s in self.came or []), default=0)
+
+    def own_cpus(self) -> dict[int, list[int]]:
+        """Return the CPUs to which threads have bound themselves, by in-cell TID, unless all threads have the same."""
+        masks = {s.tid: s.cpus for s in self.came or [] if s.cpus}
+        return {} if _LATER in masks else masks
+
     def confine(self, allowed: set[int], *, keep: bool) -> None:
         """Bind all threads to the CPUs ``allowed`` at home. ``keep``: except those that are bound to some of them already."""
         cpus = sorted(allowed) if allowed < set(range(os.cpu_count() or 1)) else []
-        self.came = [s for s in self.came or [] if s.tid != _LATER] + [Setting(_LATER, cpus=cpus)]
+        self.came = [s for s in self.came or [] if s.tid != _LATER] + [Setting(_LATER, cpus=cpus, fewest_cpus=self.fewest_cpus)]
         for s in self.came:
             s.cpus = s.cpus if keep and s.cpus and set(s.cpus) <= allowed else cpus
 

@@ -11,6 +11,8 @@ class Arrival:
 
     device: int = 0
     """The mount's device number on the host; 0 under an older keeper."""
+    cpus: int = 0
+    """How many CPUs the host has; 0 under an older keeper."""
     is_renumbered: bool = False
     """Whether the guest has had another device number."""
     is_from_home: bool = False

@@ -59,6 +59,8 @@ REPORT_BURST, REPORT_INTERVAL_S = 8, 1.0
 """For each thread and file, home reports at least this many such writes in a row, and then one per interval."""
 READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
+COUNTS_CPUS = "cpus"
+"""Not a query: the thread is about to learn that there are ``name`` CPUs, which is fewer than its host has."""
 LINKS_TO_PROC = "proc"
 """Not a query: the thread reads or follows a symbolic link into /proc/``name``, or with 0 to /proc itself."""
 LINKS_TO_ROOT = "root link"
@@ -69,7 +71,7 @@ RENAMED = "renamed"
 """Not a query: home has moved a directory to the path ``name``. Until the host looks that up, ``..`` and getcwd(2) follow the old one."""
 HAS_CLOSED, UNLOCK_CLOSED = "closed", "unlock"
 """The agent's query whether the guest has closed the shared file with the index ``ino``. The second also releases that file's locks."""
-WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC)
+WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC, COUNTS_CPUS)
 WITH_PATH = (RENAMED, USES_PATH)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",

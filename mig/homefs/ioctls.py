@@ -10,6 +10,7 @@ import fcntl
 import os
 from struct import Struct
 
+from mig.cpu import numbers
 from mig.homefs.locks.ranges import WHOSE
 from mig.kernel import syscalls as sc
 
@@ -19,6 +20,8 @@ ARGUMENTS = Struct("=QQ")
 HELLO, BIND, SETTLE, SHARE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2, 0xF3))  # _IOWR
 RENUMBERED, FROM_HOME, RESTORED = 1, 2, 4
 """Flags in the first argument of HELLO."""
+CPUS_SHIFT, CPUS_MASK = 16, 0xFFFF
+"""The bits of that argument that have the host's number of CPUs, or 0."""
 INIT_SHIFT = 32
 """The bits of that argument from here on have the PID of the cell's process 1, or 0."""
 CONTENDED, DIVERGED = 1, 2
@@ -38,7 +41,7 @@ def hello(mountpoint: str, device: int, previous: int, init: int = 0, *, restore
         fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             flags = RENUMBERED * (device != previous) | FROM_HOME * (not previous) | RESTORED * restored
-            return _call(fd, HELLO, flags | init << INIT_SHIFT, device)[0]
+            return _call(fd, HELLO, flags | numbers.count() << CPUS_SHIFT | init << INIT_SHIFT, device)[0]
         finally:
             os.close(fd)
     except OSError as e:

@@ -50,6 +50,7 @@ from mig.homefs.operations import Operations
 from mig.homefs.request import Request
 from mig.homefs.special import broken_links
 from mig.homefs.special.appends import AppendLayer
+from mig.homefs.special.cpu_counts import CpuCountLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
@@ -154,6 +155,7 @@ class Mount:
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup, self._mount_flags)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
+        self._cpu_counts = CpuCountLayer(self.operations, server.ask_caller)
         self._fresh_paths = fresh_paths.FreshPathLayer(self.operations, server.ask_caller, self._are_invalidated, self.restart_lookup)
         self._unhashed = UnhashedDirLayer(self.nodes, self.renames, self.in_order)
         self._watches = WatchLayer(self.nodes, self.handles)
@@ -231,16 +233,15 @@ class Mount:
     def switch(self, *, notes: bool) -> None:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
-        self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._appends.wrap(self._pid_files.wrap(self._proc_links.wrap(self.operations.table)))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._truncation.wrap(self.operations.table))))
-        self.operations.table = self._write_behind.wrap(self._mount_flags.wrap(self._open_names.wrap(self.operations.table)))
-        if self._parts is not None:
-            self.operations.table = self._parts.wrap(self.operations.table)
-        if self._access_log.on:
-            self.operations.table = self._access_layer.wrap(self.operations.table)
-        self.operations.table = self._readahead.wrap(self._prefetch.wrap(self._reopens.wrap(self._own_writes.wrap(self.operations.table))))
-        self.operations.table = self._unhashed.wrap(self._fresh_paths.wrap(self.operations.table))
+        innermost_first: list[Layer | None] = [
+            self._copies, self._positions, self._borders, self._home_only, self._cpu_counts, self._proc_links, self._pid_files,
+            self._appends, self._truncation, self._o_path, self._watches, self._host_cache, self._open_names, self._mount_flags,
+            self._write_behind, self._parts, self._access_layer if self._access_log.on else None, self._own_writes, self._reopens,
+            self._prefetch, self._readahead, self._fresh_paths, self._unhashed,
+        ]  # fmt: skip
+        for layer in innermost_first:
+            if layer is not None:
+                self.operations.table = layer.wrap(self.operations.table)
         self.operations.table = birth_times.wrap(self.nodes, broken_links.wrap(self.nodes, self._listener.warn, self.operations.table))
 
     def _may_prefetch(self, server: SharedState) -> bool:

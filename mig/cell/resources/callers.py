@@ -20,6 +20,7 @@ from mig.homefs.callers import (
     BY_NAME,
     CLOSED_PIPE,
     CONNECTS,
+    COUNTS_CPUS,
     CREATES,
     EXECUTES,
     IS_TOO_LONG,
@@ -125,6 +126,9 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         tracers.add_root_link()
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():  # we write warnings through the guest's descriptors
         return pid == os.getpid() and m.what == AT_POSITION and _uses_position(await _call(m.tid), m.tid, m.ino)
+    if m.what == COUNTS_CPUS:
+        await tracers.cpus.before_count(pid, m.size)
+        return False
     if m.what == MUST_NOT_ENTER:
         return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
     if m.what in (STALE_OFFSET, STALE_END):

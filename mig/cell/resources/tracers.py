@@ -15,6 +15,7 @@ from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
+from mig.cell.resources.cpu_confinement import CpuConfinement
 from mig.cell.resources.directory_locks import DirectoryLocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -41,6 +42,7 @@ class Tracers:
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.size_limits = SizeLimits(self._calls.note_failure)
         self.restored_mappings = RestoredMappings(self._calls.note_failure)
+        self.cpus = CpuConfinement(node)
         self.opens = PendingOpens()
         self.polls = MissedPolls()
         self.reuseport_programs: Counter | None = None

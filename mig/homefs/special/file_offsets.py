@@ -243,6 +243,7 @@ class SharedPositions:
             self._o.keeper_answers = True
             arrival = self._o.arrival
             arrival.device, arrival.is_renumbered = second, bool(first & ioctls.RENUMBERED)
+            arrival.cpus = first >> ioctls.CPUS_SHIFT & ioctls.CPUS_MASK
             arrival.is_from_home = bool(first & ioctls.FROM_HOME)
             arrival.is_restored = bool(first & ioctls.RESTORED)
             self._o.locks.stand_in = first >> ioctls.INIT_SHIFT or self._o.locks.stand_in

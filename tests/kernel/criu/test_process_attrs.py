@@ -54,8 +54,8 @@ def group() -> Iterator[Cgroup]:
     g.remove()
 
 
-def test_an_ordinary_process_has_none(process: Callable[..., int]) -> None:
-    assert Settings().read([process()], at_home=True) == []
+def test_an_ordinary_process_has_only_its_jobs_cpu_count(process: Callable[..., int]) -> None:
+    assert [s.to_map() for s in Settings().read([process()], at_home=True)] == [{"tid": 0, "fewest_cpus": os.cpu_count()}]
 
 
 def test_they_are_set_in_the_copy(process: Callable[..., int], group: Cgroup) -> None:
@@ -73,7 +73,7 @@ def test_they_are_set_in_the_copy(process: Callable[..., int], group: Cgroup) ->
     group.freeze()
     settings.apply([copy], at_home=False, trusted=False)
     settings.apply_inside([copy], group.thaw)
-    after = Settings().read([copy], at_home=True)
+    *after, _ = Settings().read([copy], at_home=True)
     assert [(s.slack, s.core, s.personality, s.cpus) for s in after] == [(1234567, 7, 0x40000, []), (1234567, 0x33, 0, [])]
     assert libc.ioprio_get(copy) == HIGHEST_IO, "real time is for root to give"
     settings.apply([copy], at_home=True, trusted=True)
@@ -97,8 +97,14 @@ def test_cpus_of_home_go_round_with_a_guest(process: Callable[..., int]) -> None
     came = Settings.from_wire([{"tid": guest, "cpus": [1]}, {"tid": 0, "cpus": [1]}])
     assert [s.cpus for s in came.read([guest], at_home=False)] == [[1], [1], [1]]
     came = Settings.from_wire([{"tid": guest, "cpus": [1]}])
-    assert [s.cpus for s in came.read([guest], at_home=False)] == [[1]]
-    assert came.read([guest], at_home=True) == [], "at home it is what it is"
+    assert [s.cpus for s in came.read([guest], at_home=False)] == [[1], []]
+    assert [s.cpus for s in came.read([guest], at_home=True)] == [[]], "at home it is what it is"
+
+
+def test_the_smallest_cpu_count_survives_an_import(process: Callable[..., int]) -> None:
+    came = Settings.from_wire([{"tid": 0, "fewest_cpus": 1}])
+    came.confine(os.sched_getaffinity(0), keep=False)
+    assert Settings(came.read([process()], at_home=True)).fewest_cpus == 1
 
 
 @pytest.mark.parametrize("wire", [[1], [{"tid": "x"}], [{"tid": 1, "cpus": ["x"]}], [{}]])

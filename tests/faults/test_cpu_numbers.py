@@ -1,0 +1,102 @@
+"""Programs that use the number of their CPU as an index, in a pool whose nodes have different numbers of CPUs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+
+pytestmark = pytest.mark.thorough
+
+PROGRAM, LIBRARY = "/var/tmp/per_cpu", "/var/tmp/per_cpu.so"
+ALL = sorted(os.sched_getaffinity(0))
+MASK = "sorted(os.sched_getaffinity(0))"
+ON_N2 = ["mosrun", "-N", "n2"]
+Labs = Callable[..., LabUnderTest]
+
+
+def pool(own_lab: Labs, small: str = "", *options: str) -> LabUnderTest:
+    """A lab whose node ``small`` seems to have one CPU, with the program built by these options of gcc."""
+    lab = own_lab("--cpus", "2", "--set", "auto=none")
+    assert ALL[0] == 0 < ALL[-1], "this test needs CPU 0 and another"
+    if small:  # another file of sysfs that says 0
+        lab.run(small, "mount --bind /sys/devices/system/cpu/cpu0/topology/physical_package_id /sys/devices/system/cpu/online", check=True)
+    for path, kind in (PROGRAM, options), (LIBRARY, ("-shared", "-fPIC")):
+        subprocess.run(["gcc", "-O2", "-pthread", *kind, "-o", lab.path("n1", path), GUESTS / "per_cpu.c"], check=True)
+    return lab
+
+
+def start(home: Servant, *argv: str) -> int:
+    pid = home.ask(f"(p := subprocess.Popen({argv!r}, stdin=-1, stdout=-1, stderr=-2, bufsize=0)).pid")
+    home.do("p.stdout.readline()")
+    return pid
+
+
+def check_sum(home: Servant) -> None:
+    found, total = home.ask("p.stdin.write(b'\\n') and p.stdout.readline().split()")
+    assert found == total
+
+
+@pytest.mark.parametrize(("options", "launcher"), [("-pie", []), ("-pie", ON_N2), ("-no-pie", []), ("-static", []), ("-static-pie", ON_N2)])
+def test_it_stays_on_the_cpus_that_it_has_counted(own_lab: Labs, options: str, launcher: list[str]) -> None:
+    with servant(lab := pool(own_lab, "n1", options)) as home:
+        pid = start(home, *launcher, PROGRAM)
+        if not launcher:
+            migrate(lab, pid, "n2")
+        check_sum(home)
+        migrate(lab, pid, "n3")
+        check_sum(home)
+        lab.wait_for(lambda: any("uses only the first 1 of" in e["reason"] for e in lab.events("n1", kind="limits")), "an event says so")
+        check_sum(home)
+        assert home.ask("p.communicate()[0], p.wait()") == (b"", 0)
+
+
+def test_it_may_have_counted_those_of_a_small_host(own_lab: Labs) -> None:
+    with servant(pool(own_lab, "n2")) as s:
+        s.do(f"import ctypes; ctypes.CDLL({LIBRARY!r})")
+        for node in "n2", "home", "n3":
+            s.move(node)
+        assert s.ask(MASK) == [0]
+
+
+def test_threads_that_have_a_cpu_each_keep_it(own_lab: Labs) -> None:
+    with servant(lab := pool(own_lab)) as home:
+        pid = start(home, PROGRAM, "pinned")
+        check_sum(home)
+        for node in "n2", "n3", "home":
+            migrate(lab, pid, node)
+            check_sum(home)
+
+
+@pytest.mark.parametrize("env", [{}, {"MOSRUN_ALL_CPUS": "1"}], ids=["no such code", "declared"])
+def test_other_programs_use_all_cpus(own_lab: Labs, env: dict[str, str]) -> None:
+    with servant(lab := pool(own_lab, "n1"), env=env) as s:
+        s.do(f"import ctypes; ctypes.CDLL({LIBRARY!r})" if env else "pass")
+        for node in "n2", "n3":
+            s.move(node)
+            lab.wait_for(lambda: s.ask(MASK) == ALL, "it is released")
+            assert s.ask(f"os.cpu_count(), {MASK}") == (1, ALL)
+        assert (s.end(), s.last_words()) == (0, "")
+
+
+def test_a_library_that_is_loaded_later_is_found_when_it_counts(own_lab: Labs) -> None:
+    with servant(pool(own_lab, "n1"), wrapper=ON_N2) as s:
+        assert s.ask(MASK) == ALL
+        s.do(f"import ctypes; ctypes.CDLL({LIBRARY!r}); os.listdir('/sys/devices/system/cpu')")
+        assert s.ask(MASK) == [0]
+        assert (s.end(), s.last_words()) == (0, "")
+
+
+@pytest.mark.parametrize(
+    "steps", ["os.cpu_count(); load()", f"load(); os.cpu_count(); os.sched_setaffinity(0, {ALL})"], ids=["loaded late", "unbound"]
+)
+def test_a_process_that_could_use_further_cpus_gets_a_warning(own_lab: Labs, steps: str) -> None:
+    with servant(lab := pool(own_lab, "n1"), wrapper=ON_N2) as s:
+        s.do(f"import ctypes; load = lambda: ctypes.CDLL({LIBRARY!r}); {steps}")
+        lab.wait_for(lambda: s.ask(MASK) == [0], "it is confined")
+        assert s.end() == 0 and f"{LIBRARY} asks for the number of its CPU, and on n2 may have got one beyond the 1" in s.last_words()
