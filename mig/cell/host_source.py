@@ -127,10 +127,12 @@ class HostSource(SourceBase):
             case Step.FREEZE:
                 self.keeper.held = True
                 self.keeper.buffers.before_freeze(self.inet.values())
+                if self.keeper.tracers.opens:
+                    await asyncio.to_thread(self.keeper.tracers.opens.rewind)
                 await self.freeze()
                 self.keeper.tracers.opens.check()
                 if self.keeper.tracers.opens and not (self.leaves and self._goes_home()):
-                    raise MoveFailed("it is opening a named pipe or a directory, for which it must come home first", hint="try again")
+                    raise MoveFailed("it is opening a named pipe, device or directory, for which it must come home first", hint="try again")
                 if has_overlooked_pipe(self.keeper, self.facts, self.targets):
                     raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
                 self.started = self.prepared.withdraw_start_times(self.targets)

@@ -65,12 +65,13 @@ class PreparedCell:
         placeholders: Placeholders | None = None,
         view: int = -1,
         starts: bool = False,
+        devices: Sequence[str] = (),
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
         ``files`` are the connections to home's file server (mode ``remote``) or a parked mount, and ``used`` is what to prefetch
         (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids``, ``placeholders``,
-        ``view`` and ``starts``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
+        ``view``, ``starts`` and ``devices``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
         self.root = ""
@@ -99,7 +100,7 @@ class PreparedCell:
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
             cgroup=cell_cgroup(name), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
-            placeholders=placeholders, view=view, starts=starts,
+            placeholders=placeholders, view=view, starts=starts, devices=devices,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

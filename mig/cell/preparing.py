@@ -145,7 +145,7 @@ class PreparingKeeper(KeeperBase):
             self._prepared = PreparedCell(
                 self._cell_name, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked,
                 network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids, placeholders=placeholders,
-                used=self.request.used, view=self._view, starts=self.request.start is not None,
+                used=self.request.used, view=self._view, starts=self.request.start is not None, devices=self.request.devices or (),
             )  # fmt: skip
         self.relatives.prepare(self.prepared.cell)
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))

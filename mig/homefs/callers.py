@@ -27,6 +27,8 @@ OPENS_PIPE, WILL_LOCK, LOCKED_DIRECTORY = "pipe", "locker", "locked"
 """More queries: is the thread opening this named pipe; is it flock(1) or a shell, which open a directory only to lock it; has any
 process of the guest locked a directory?
 """
+OPENS_DEVICE, PROBES_DEVICE = "device", "probes device"
+"""The query whether a thread is opening this device. With the first, the guest then comes home and repeats the call there."""
 CLOSED_PIPE = "closed pipe"
 """The query whether no process of the guest has this named pipe open."""
 BY_DESCRIPTOR = "fstat"
@@ -75,6 +77,7 @@ WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC, 
 WITH_PATH = (RENAMED, USES_PATH)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
+    OPENS_DEVICE: "it opens the device {}, which works only at home",
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",
     LOCKED_DIRECTORY: "it has locked a directory, and the lock has not excluded processes on other nodes until now",
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -38,6 +39,11 @@ version: Callable[[os.stat_result], Version] = attrgetter(*_VERSION)
 passable: Callable[[os.stat_result], tuple[int, int, int]] = attrgetter(*_PASSABLE)
 """Return the attributes that decide who may search a directory."""
 _state = attrgetter("st_dev", "st_ino", "st_nlink", *_VERSION, *_PASSABLE)
+
+
+def is_device(mode: int) -> bool:
+    """Return whether ``mode`` is that of a character or block device."""
+    return stat.S_ISCHR(mode) or stat.S_ISBLK(mode)
 
 
 def is_unchanged(before: os.stat_result, now: os.stat_result) -> bool:

@@ -22,7 +22,7 @@ from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.negative_entries import NegativeLeases
 from mig.homefs.inode_numbers import NumberOwners
-from mig.homefs.node import CacheTimeouts, Node, Version, is_unchanged, settled, version
+from mig.homefs.node import CacheTimeouts, Node, Version, is_device, is_unchanged, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -255,7 +255,7 @@ class NodeTable(CachedMetadata):
             keep = self._grant_attributes(node, st, self._mode_of(node) if node.handles else None, until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
-            asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
+            asked = node.socket or is_device(st.st_mode) or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             asked = asked or is_read_only or is_noexec or (not pinned and self._synthetic.outside.get(key, False))  # special/mount_flags.py
             keep_name = known and not asked and self._is_watched(parent) and (automount or not bind_mounts.may_be_trigger(node))
             name_s = self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node)) if keep_name else 0

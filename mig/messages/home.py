@@ -449,7 +449,8 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``position``: is the thread in a system call that uses the file offset?
     * ``offset``: is it in a call with an explicit offset?
     * ``border``: was its program told to stay on one file system, and not to start at this mount point of home?
-    * ``pipe``: is it opening a file?
+    * ``pipe``, ``device``: is it opening a file? It then has to come home.
+    * ``probes device``: the same, for a guest that stays.
     * ``closed pipe``: does no process of the guest have this named pipe open?
     * ``locker``: is it flock(1) or a shell?
     * ``locked``: has any process of the guest locked a directory at home?

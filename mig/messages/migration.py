@@ -186,6 +186,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home may restart the guest elsewhere, so that the copy needs a lease before its first instruction."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
+    devices: list[str] | None = None
+    """The entries of home's /dev to which the cell's should link (:mod:`mig.agent.resources.devices`)."""
     limits: Limits | None = None
     """The hard limits of the guest's cgroups at home."""
     cpu_s: float | None = None

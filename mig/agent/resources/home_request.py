@@ -11,6 +11,7 @@ from mig.agent import cgroups
 from mig.agent.guest import HomeGuest
 from mig.agent.lifecycle import Root
 from mig.agent.listener import KeeperListener
+from mig.agent.resources import devices
 from mig.agent.resources.resources import Resources
 from mig.errors import CannotMove
 from mig.messages.migration import HomesNetwork, HomesPart
@@ -51,6 +52,7 @@ class RequestBuilder:
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
             survivors=True, root_group=None if has_root else g.facts.pgid, lost_parent=g.has_lost_parent or None,
             limits=cgroups.state(g.pid).limits, cpu_s=g.row.cpu_s,
+            devices=None if self._resources.root or g.facts.has_view else devices.names(g.facts),
             mount=files.mount if self.may_stand_by and epoch == 1 and not self.is_checkpointed else None,
         ).to_map()  # fmt: skip
 

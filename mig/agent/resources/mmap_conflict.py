@@ -21,7 +21,7 @@ from mig.agent.resources.directory_locks import find_conflict
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, USES_LOCKS, WITH_NUMBER, WITH_PATH
+from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, OPENS_DEVICE, PROBES_DEVICE, USES_LOCKS, WITH_NUMBER, WITH_PATH
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -85,7 +85,7 @@ class ConflictResolver:
         self._recalling = self._has_lock_conflict = False
         self._wait = WAITS_S[0]
         self._tasks = Tasks()
-        self._lacking = set[str]()
+        self._lacking, self._probed = set[str](), set[str]()
         self.waits_for = ""
         """Why the guest is stalled by a missing file or a conflict, and what to do; "" if it is not."""
         self._last_lack: fileserver_queries.Lacks | None = None
@@ -148,11 +148,15 @@ class ConflictResolver:
     async def _ask_caller(self, files: FileServerLink, m: fileserver_queries.Caller) -> None:
         """Relay a query of :mod:`mig.homefs.callers`."""
         await self._wait_for_move()
-        on = False
+        on, what = False, PROBES_DEVICE if m.what == OPENS_DEVICE and (self._guest.is_placed or self._is_checkpointed()) else m.what
         if self._can_ask:
             size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what in WITH_PATH else None
-            on = await self._ask_patiently(Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino, size=size, path=path))
-        comes = on and m.what in COMES_HOME
+            on = await self._ask_patiently(Caller(id=next(self._numbers), what=what, tid=m.tid, ino=m.ino, size=size, path=path))
+        if on and what == PROBES_DEVICE and m.name not in self._probed:
+            self._probed.add(m.name)
+            text = f"it could not open the device {m.name}; if it needs that, run it at home and without checkpoints (mosrun -h)"
+            self.notify(Notice(kind="error", text=text, prints=True))
+        comes = on and what in COMES_HOME
         first = comes and not self._is_coming
         self._is_coming = self._is_coming or comes
         if comes:

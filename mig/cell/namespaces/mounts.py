@@ -6,8 +6,10 @@ All mounts are in the cell's mount namespace, so they vanish with its last proce
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
 from mig import paths
@@ -35,6 +37,7 @@ _LINKS = (
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
 )
+_MAX_DEVICES = 4096
 _READ_ONLY = ("sys", "irq", "bus", "fs", "driver")
 _DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
 
@@ -68,7 +71,7 @@ def mount_remote(spec: CellSpec, guest_cgroup: Path, proc: Path | None = None) -
     harden(root + "/proc")
     _homes_boot_id(root + "/proc", spec)
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
-    _devices(root + "/dev", root + TOOLBOX)
+    _devices(root + "/dev", root + TOOLBOX, spec.devices)
     if spec.facts.has_view:
         os.mkdir(root + FILES)
         libc.mount(spec.root, root + FILES, None, libc.MS_BIND)
@@ -108,8 +111,11 @@ def enter(root: str) -> None:
     os.rmdir(TOOLBOX + "/old")
 
 
-def _devices(dev: str, toolbox: str) -> None:
-    log = _system_log(dev, toolbox)
+def _devices(dev: str, toolbox: str, homes: Sequence[str]) -> None:
+    log = _system_log(dev)
+    homes = [name for name in homes[:_MAX_DEVICES] if "/" not in name]
+    if homes or log.startswith(TOOLBOX):
+        _bind_homes_devices(dev, toolbox)
     libc.mount("tmpfs", dev, "tmpfs", libc.MS_NOSUID, "mode=755")
     if log:
         os.symlink(log, f"{dev}/log")
@@ -121,6 +127,15 @@ def _devices(dev: str, toolbox: str) -> None:
     os.mkdir(dev + "/pts")
     os.mkdir(dev + "/shm")
     libc.mount("devpts", dev + "/pts", "devpts", libc.MS_NOSUID | libc.MS_NOEXEC, _DEVPTS)
+    for name in homes:
+        with contextlib.suppress(FileExistsError):
+            os.symlink(f"{TOOLBOX}/dev/{name}", f"{dev}/{name}")
+
+
+def _bind_homes_devices(dev: str, toolbox: str) -> None:
+    """Keep home's /dev reachable below the toolbox. Its mount has ``nodev``, so only the file server sees an open there."""
+    os.mkdir(f"{toolbox}/dev")
+    libc.mount(dev, f"{toolbox}/dev", None, libc.MS_BIND)
 
 
 def _homes_shm(root: str) -> int | None:
@@ -137,15 +152,13 @@ def _homes_shm(root: str) -> int | None:
         os.close(top)
 
 
-def _system_log(dev: str, toolbox: str) -> str:
+def _system_log(dev: str) -> str:
     """Return the symlink target for ``/dev/log`` that leads to home's syslog socket, or "" if there is none."""
     try:
         if stat.S_ISLNK(os.lstat(f"{dev}/log").st_mode):
             return os.readlink(f"{dev}/log")  # systemd has its socket below /run
     except OSError:
         return ""
-    os.mkdir(f"{toolbox}/dev")
-    libc.mount(dev, f"{toolbox}/dev", None, libc.MS_BIND)
     return f"{TOOLBOX}/dev/log"
 
 

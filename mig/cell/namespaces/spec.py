@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -77,6 +77,8 @@ class CellSpec:
     """In mode ``home``, a detached copy of the mounts that a sandboxed guest sees (:meth:`mig.sandbox.view.View.clone`)."""
     starts: bool = False
     """Whether the guest starts by exec, so that the cell needs no CRIU worker."""
+    devices: Sequence[str] = ()
+    """The entries of home's /dev that the cell's links to, unless it has its own."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -30,8 +30,10 @@ from mig.homefs.callers import (
     MAY_MAP,
     MODIFIES,
     MUST_NOT_ENTER,
+    OPENS_DEVICE,
     OPENS_PIPE,
     OVERWROTE_END,
+    PROBES_DEVICE,
     READS_PID,
     RENAMED,
     RUNS,
@@ -155,9 +157,11 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         else:
             await asyncio.to_thread(tracers.stale_appends.watch_flagged, str(guest.cell.guest_cgroup.path), path)
         return False
-    if m.what in (OPENS_PIPE, WILL_LOCK):  # a directory that the C library opens for itself is closed on exec
-        if on := _opens(call, without=os.O_PATH if m.what == OPENS_PIPE else os.O_CLOEXEC):
-            tracers.opens.add(m.tid, call)
+    if m.what == PROBES_DEVICE:
+        return _opens(call, without=os.O_PATH)
+    if m.what in (OPENS_PIPE, OPENS_DEVICE, WILL_LOCK):  # a directory that the C library opens for itself is closed on exec
+        if on := _opens(call, without=os.O_CLOEXEC if m.what == WILL_LOCK else os.O_PATH):
+            tracers.opens.add(m.tid, call, fails_here=m.what == OPENS_DEVICE)
         return on
     if m.what == MODIFIES:
         return await asyncio.to_thread(_modifies, call, m.tid)

@@ -1,4 +1,4 @@
-"""Named pipes and locks on directories: a host's kernel handles both by itself, so they would not reach other processes.
+"""Named pipes, devices and locks on directories: a host's kernel handles them by itself, so they would not reach home.
 
 A guest that uses one comes home.  The file server sees only the lookup and the open that come before, and asks the keeper about them
 (:mod:`mig.homefs.callers`).
@@ -18,9 +18,9 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs import threads
 from mig.homefs.access_log import Do, Table
-from mig.homefs.callers import CLOSED_PIPE, LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
+from mig.homefs.callers import CLOSED_PIPE, LOCKED_DIRECTORY, OPENS_DEVICE, OPENS_PIPE, WILL_LOCK, AskCaller
 from mig.homefs.guest import Key
-from mig.homefs.node import Node
+from mig.homefs.node import Node, is_device
 from mig.homefs.operations import Deferred, Operations, Request
 from mig.kernel import procfs
 
@@ -42,7 +42,7 @@ def may_precede_lock(directory: Node, flags: int) -> bool:
 
 
 class HomeOnlyLayer:
-    """The layer of a mount's dispatch table that detects the use of named pipes and directory locks."""
+    """The layer of a mount's dispatch table that detects the use of named pipes, devices and directory locks."""
 
     def __init__(self, operations: Operations, ask: AskCaller, on_own_pipe: Callable[[Key, list[str]], None]) -> None:
         """``on_own_pipe`` gets each pipe that the guest may use without coming home, and paths that lead to it."""
@@ -62,12 +62,12 @@ class HomeOnlyLayer:
             if not self._polls and self._o.keeper_answers:
                 self._poll_later(POLL_S[0])
 
-    def _pipe(self, reply: bytes | int | Deferred) -> Node | None:
+    def _found(self, reply: bytes | int | Deferred, has_type: Callable[[int], bool]) -> Node | None:
         node = self._o.nodes.by_id.get(p.U64.unpack_from(reply)[0]) if isinstance(reply, bytes) else None
-        return node if node is not None and stat.S_ISFIFO(node.passable[0]) else None
+        return node if node is not None and has_type(node.passable[0]) else None
 
     def _mknod(self, r: Request, inner: Do) -> bytes | int | Deferred:
-        if (node := self._pipe(reply := inner(r))) is not None:
+        if (node := self._found(reply := inner(r), stat.S_ISFIFO)) is not None:
             self._own(node)
         return reply
 
@@ -96,13 +96,18 @@ class HomeOnlyLayer:
         self._on_own_pipe(node.key, [link, procfs.readlink(f"/proc/self/fd/{node.fd}")])
 
     def _lookup(self, r: Request, inner: Do) -> bytes | int | Deferred:
-        node = self._pipe(reply := inner(r))
+        node = self._found(reply := inner(r), lambda mode: stat.S_ISFIFO(mode) or is_device(mode))
         if node is None or not self._o.keeper_answers:
             return reply
+        assert isinstance(reply, bytes)
+        if is_device(node.passable[0]):
+            link = f"/proc/self/fd/{self._o.nodes.get(node.id).fd}"
+            if self._o.arrival.is_restoring(r.uid) or not any(os.access(link, how, effective_ids=True) for how in (os.R_OK, os.W_OK)):
+                return reply
+            return Deferred(partial(self._after, OPENS_DEVICE, r.pid, node, name=procfs.readlink(link)), reply)
         if r.uid == 0 or node.key in self._o.nodes.own_pipes:  # CRIU restores one that the guest had for itself
             self._own(node)
             return reply
-        assert isinstance(reply, bytes)
         return Deferred(partial(self._after, OPENS_PIPE, r.pid, node), reply)
 
     def _opendir(self, r: Request, inner: Do) -> bytes | int | Deferred:
@@ -129,9 +134,9 @@ class HomeOnlyLayer:
                 self._syncers = {}  # another thread than the one that syncs may take over its ID in the exec
         return inner(r)
 
-    def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
+    def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None], name: str = "") -> None:
         """Send the query ``what`` before calling ``answer``, so that a guest that must come home is frozen before it sees the reply."""
-        self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), os.fsdecode(node.name))
+        self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), name or os.fsdecode(node.name))
 
     def _poll_later(self, seconds: float) -> None:
         was_open = set(self._o.handles.directories.copy())
