@@ -157,7 +157,7 @@ class DestinationKeeper(PreparingKeeper):
 
     async def _start_tracers(self) -> None:
         await reach(Fault.BEFORE_TRACING)
-        await asyncio.to_thread(self.tracers.start, self.prepared, self.request, self.children, self.tell_agent)
+        await asyncio.to_thread(self.tracers.start, self.node, self.prepared, self.request, self.children, self.tell_agent)
 
     async def _restore(self, tracing: asyncio.Future[None]) -> tuple[Images, HomeLocks, dict[int, Mark], Ready]:
         """Receive the images and restore them. Return their header, the guest's locks and shared files, and the report for the source."""

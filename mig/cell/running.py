@@ -138,6 +138,7 @@ class RunningKeeper(DestinationKeeper):
             self._tasks.spawn(self.tracers.on_resumed(self.guest))
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self._tasks.spawn(lasting(partial(self.tracers.cpus.run, self.guest.pids)))
+        self._tasks.spawn(self.tracers.native_builds.run())
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.on_root_name = self._rename
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding, self.proxies.order)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -111,14 +112,15 @@ def test_one_that_begins_on_a_lesser_node_can_go_on_anywhere(mixed: Any) -> None
 
 @pytest.mark.long
 def test_the_balancer_sends_only_jobs_for_anywhere_to_the_lesser_node(mixed: Any) -> None:
-    lab = mixed("n3")
+    lab, began = mixed("n3"), time.time()
     loop = ["python3", "-S", "-c", "while True: pass"]
     ordinary = [lab.spawn("n1", [MOSRUN, *loop]) for _ in range(4)]
     lab.let_move(True)
     lab.wait_for(lambda: "n2" in [where(lab, p) for p in ordinary], "one has gone to n2")
     anywhere = [lab.spawn("n1", [MOSRUN, "--anywhere", *loop]) for _ in range(4)]
     lab.wait_for(lambda: "n3" in [where(lab, p) for p in anywhere], "one has gone to n3")
-    moves = [json.loads(line) for line in lab.run("n1", "mosctl events --json", check=True).stdout.splitlines()]
+    events = map(json.loads, lab.run("n1", "mosctl events --json", check=True).stdout.splitlines())
+    moves = [e for e in events if e["t"] >= began]  # the lab has those of earlier tests
     assert {e["pid"] for e in moves if e["kind"] == "move" and e["to"] == "n3"} <= {*anywhere}
     assert not [e for e in moves if e["kind"] == "refuse"]
 
@@ -200,3 +202,41 @@ def started(s: Servant) -> int:
     """A program that it starts where it is."""
     s.do("import os")
     return int(s.ask("os.posix_spawn('/bin/sleep', ['sleep', '1000'], {})"))
+
+
+COMPILE = "gcc {} -O2 -S -o /dev/null -x c - <<< '#include <immintrin.h>'"
+
+
+@pytest.mark.thorough
+def test_native_compiles_are_placed_only_on_the_same_cpu(mixed: Any) -> None:
+    lab = mixed("n3")
+
+    def hosts(option: str) -> set[str]:
+        began = time.time()
+        r = lab.run("n1", ["bash", "-c", f"for i in 1 2 3 4 5 6; do mosrun -b {COMPILE.format(option)} & done; wait"], 1000)
+        assert (r.returncode, r.stderr) == (0, "")
+        return {e["to"] for e in lab.events("n1", after=began, kind="move", outcome="arrived")}
+
+    assert hosts("-march=native") <= {"n2"}
+    assert "n3" in hosts("-march=x86-64")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("command", [COMPILE, f'bash -c "true; {COMPILE}; true"'], ids=["root", "child"])
+def test_a_native_compile_on_another_cpu_gets_a_warning(mixed: Any, command: str) -> None:
+    lab = mixed("n3")
+    for node, option, warnings in ("n3", "-march=native", 1), ("n3", "-march=x86-64", 0), ("n2", "-march=native", 0):
+        r = lab.run("n1", ["bash", "-c", f"mosrun -N {node} {command.format(option)}"], 1000)
+        assert (r.returncode, r.stderr.count("it has compiled with -march=native on n3, whose CPU differs")) == (0, warnings), r.stderr
+
+
+@pytest.mark.long
+def test_the_balancer_keeps_native_compiles_on_the_same_cpu(own_lab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    lab = own_lab("--set", "auto=mosrun")
+    monkeypatch.setenv(LACKS, "sse4_2,popcnt")
+    for node in "n1", "n2":  # so n3 has all that their programs use
+        lab.restart_daemon(node)
+    lab.wait_for(lambda: len({n["can"] for n in lab.ask("n1", "status")["nodes"] if n["name"] != "n3"}) == 1, "n1 knows n2's CPU")
+    jobs = [lab.spawn("n1", [MOSRUN, "sh", "-c", "while :; do :; done", "-march=native"], uid=1000) for _ in range(6)]
+    lab.wait_for(lambda: sum(where(lab, pid) == "n2" for pid in jobs) >= 2, "two have moved to n2")
+    assert not lab.events("n1", kind="move", to="n3")

@@ -224,7 +224,8 @@ class Candidates:
         if all(n.can == me.can for n in self.mover.targets.open()):
             return allowed
         try:
-            fit = {n.name for n in self.mover.targets.fit(self.mover.uses(self.mover.subject(pid, parts=True)))}
+            nodes = self.mover.targets.fit(self.mover.uses(subject := self.mover.subject(pid, parts=True)))
+            fit = {n.name for n in (self.mover.targets.for_compilers(pid, nodes) if subject.home == me.name else nodes)}
         except (BadInput, ProcessLookupError):
             return allowed  # it has ended
         return frozenset(fit & allowed if allowed else fit) or frozenset({me.name})

@@ -81,8 +81,10 @@ class Starts:
         """Return the best node that accepts the job (None for this node), and whether to retry because a better node will accept it
         shortly.
         """
-        nodes = {n.id: n for n in self.targets.open() if not names or n.name in names}
         me, here = self.targets.me(), self.here()
+        allowed = [n for n in self.targets.open() if not names or n.name in names]
+        must_leave = bool(names) and me.name not in names
+        nodes = {n.id: n for n in self.targets.for_compilers(pid, allowed) or (allowed if must_leave else ())}
         s = Situation(here, [v for v in self.targets.views() if v.id in nodes], (), self.targets.knobs, len(self.targets.nodes()))
         who = reservation(me.id, pid)
         job = Candidate(pid, "", 0.0, START_MEM, placed=True)

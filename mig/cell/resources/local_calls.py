@@ -91,6 +91,11 @@ def record_execs(tid: int, on_failure: OnFailure) -> Recorder | None:
     return _record(on_failure, "sched/sched_process_exec", "pid > 0", [], thread=tid, pages=1)
 
 
+def record_all_execs(cgroup: Path, on_failure: OnFailure) -> Recorder | None:
+    """Record the processes in ``cgroup`` that execute a program."""
+    return _record(on_failure, "sched/sched_process_exec", NOT_CRIU, [], cgroup=str(cgroup), wakes=True)
+
+
 async def wait_for_hit(
     recorder: Recorder | None, timeout: float | None = None, *, or_until: Callable[[], bool] | None = None,
     wake: asyncio.Event | None = None,

@@ -18,6 +18,7 @@ from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.cpu_confinement import CpuConfinement
 from mig.cell.resources.directory_locks import DirectoryLocks
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
+from mig.cell.resources.native_builds import NativeBuilds
 from mig.cell.resources.offset_queries import OffsetQueries
 from mig.cell.resources.pending_opens import PendingOpens
 from mig.cell.resources.restored_mappings import RestoredMappings
@@ -25,10 +26,12 @@ from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.channels.missed_polls import MissedPolls, is_shared_stdin
+from mig.cpu import features, native
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter, reusing
 from mig.messages.message import Message
 from mig.messages.migration import KeepersRequest
+from mig.model import NodeInfo
 from mig.network import reuseport
 from mig.pids.ranges import PidRange, singles
 
@@ -38,6 +41,7 @@ class Tracers:
 
     def __init__(self, node: str) -> None:
         self._node, self._calls = node, CallWarnings(node)
+        self.native_builds = NativeBuilds(node)
         self.cpu_clocks = CpuClocks(node, self._calls.note_failure)
         self.stale_offsets, self.stale_appends = StaleOffsets(self._calls.note_failure), StaleAppends(self._calls.note_failure)
         self.size_limits = SizeLimits(self._calls.note_failure)
@@ -57,8 +61,9 @@ class Tracers:
 
     @reusing()
     def start(
-        self, prepared: PreparedCell, request: KeepersRequest, children: ProcessReporter, tell: Callable[[Message], Awaitable[None]]
-    ) -> None:
+        self, host: NodeInfo, prepared: PreparedCell, request: KeepersRequest, children: ProcessReporter,
+        tell: Callable[[Message], Awaitable[None]],
+    ) -> None:  # fmt: skip
         """Start them before the guest runs. Blocks while another process closes a tracepoint."""
         cgroup, init, facts = prepared.cell.guest_cgroup.path, prepared.cell.init_pid, request.facts
         on_failure = self._calls.note_failure
@@ -80,6 +85,8 @@ class Tracers:
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
+            if not native.is_same_cpu(host, request.home):
+                self.native_builds.start(cgroup, on_failure)
             self._calls.watch_leases(cgroup)
             self._calls.watch_mounts(cgroup)
             self._calls.watch_interfaces(cgroup, request.network)
@@ -103,6 +110,8 @@ class Tracers:
         """Start those that need the guest's processes, while these are still frozen."""
         if self._watch_processes is not None:
             self._watch_processes(thread=guest.pid)
+        if request.facts.uses == features.NOTHING.text:  # it has not run yet
+            self.native_builds.examine(guest.pids())
         self._calls.watch_proc_opens(True)
         self.parent_exit.prepare(guest, request)
         self.cpu_clocks.timed.watch(guest.cell.restored)
@@ -147,7 +156,7 @@ class Tracers:
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
         seeks = map(ioctls.describe_missed_seek, self.stale_offsets.take())
-        others = self.stale_appends, self.size_limits, self.parent_exit, self.polls
+        others = self.stale_appends, self.size_limits, self.parent_exit, self.polls, self.native_builds
         return [*self._calls.take(), *seeks, *(warning for tracer in others for warning in tracer.take())]
 
     def close(self) -> None:
@@ -155,6 +164,6 @@ class Tracers:
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
-        for tracer in (*always, *optional, self.directory_locks, self.polls):
+        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds):
             if tracer is not None:
                 tracer.close()

@@ -1,0 +1,39 @@
+"""Compilers that are told to build for the CPU on which they run (``-march=native``).
+
+On another CPU they build for that one. The program may then not run at home, and objects from several nodes may disagree about the
+layout of their types.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable
+
+from mig.cpu import compatibility
+from mig.kernel import procfs
+from mig.model import NodeInfo
+
+_OPTION = re.compile(rb"-m(arch|cpu)=native|(-C)?target-cpu=native|-xHost|-tp=(native|host)")
+
+
+def option_of(pid: int) -> str:
+    """Return such an option among the process's arguments, or "". Also "" if it has exited."""
+    return next((argument.decode() for argument in _arguments(pid) if _OPTION.fullmatch(argument)), "")
+
+
+def may_compile(pids: Iterable[int]) -> bool:
+    """Return whether one of these processes has such an option, also within an argument, as make or a shell may."""
+    return any(_OPTION.search(argument) for pid in pids for argument in _arguments(pid))
+
+
+def is_same_cpu(node: NodeInfo, other: NodeInfo) -> bool:
+    """Return whether a compiler finds the same instructions on both nodes."""
+    a, b = compatibility.of(node, other), compatibility.of(other, node)
+    return (a.features, a.unnamed) == (b.features, b.unnamed) if a and b else node.cpu == other.cpu
+
+
+def _arguments(pid: int) -> list[bytes]:
+    with contextlib.suppress(ProcessLookupError):
+        return procfs.cmdline(pid)
+    return []
