@@ -27,6 +27,7 @@ from mig.homefs.name_operations import NameOperations, component
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
+from mig.homefs.special import privileged_programs
 from mig.homefs.special.busy_programs import after_writers
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
@@ -258,6 +259,7 @@ class Operations(NameOperations):
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         node.version = settled(now) if standing is CacheMode.UNKNOWN and node.has_timestamps else None
         self.nodes.recheck_pages(node, now)
+        node.is_privileged = bool(flags & p.FMODE_EXEC) and privileged_programs.check(fd, r.uid, self.warn)
         if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
 
             def invalidate(then: Callable[[], None]) -> None:

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.thorough
 ONE_CPU = "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])"
 """Makes a flood of calls overwrite the earlier ones, which are recorded for each CPU."""
 CONNECT = "import sqlite3; connect = lambda: sqlite3.connect('db', timeout=0, isolation_level=None)"
+SET_CAPABILITY = 'import os, sys; os.setxattr(sys.argv[1], "security.capability", bytes([1, 0, 0, 2, 0, 32]) + bytes(14))'
 
 
 @pytest.fixture
@@ -174,3 +175,19 @@ def test_a_move_that_changes_the_device_number_says_so(lab: Any) -> None:
         before = s.ask("os.stat('/').st_dev")
         assert s.move("n2")["renumbered"] and s.ask("os.stat('/').st_dev") != before
         assert any(f" {s.pid} " in line and "st_dev changed" in line for line in lab.run("n1", "mosctl events", 1000).stdout.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("make", "warnings"),
+    [("chmod 4755", 1), ("chmod 4711", 1), ("chmod 2755", 1), (f"python3 -Sc '{SET_CAPABILITY}'", 1), ("chmod 755", 0)],
+    ids=["user", "unreadable", "group", "capability", "none"],
+)
+def test_a_program_that_loses_its_privileges_is_reported_to_each_job(lab: Any, make: str, warnings: int) -> None:
+    program = "/usr/bin/privileged"
+    lab.run("n1", f"cp -p /usr/bin/id {program} && {make} {program}", check=True)
+    try:
+        for _ in range(3):  # the later ones find the mount of the first
+            r = lab.run("n1", f"mosrun -N n2 sh -c '{program} -u; {program} -u; {program} -u'", 1000, check=True)
+            assert (r.stdout, r.stderr.count(f"it has run {program} without the privileges")) == ("1000\n" * 3, warnings), r.stderr
+    finally:
+        lab.run("n1", ["rm", program], check=True)

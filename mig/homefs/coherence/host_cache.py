@@ -339,6 +339,8 @@ class HostCacheLayer:
             return False
         if wanted & p.FMODE_EXEC and self._sharing.is_watched(f.key) and is_binary(f.fd):
             return False  # home can deny writes to a program only while it has it open
+        if self._o.nodes.get(r.node).is_privileged:
+            return False  # the next guest on this mount needs its own warning
         if is_tracked := self._track_open(r.node, wanted, self._o.nodes.get(r.node).opened):
             r.unique |= self._marks_of_open(r, wanted)
         return is_tracked

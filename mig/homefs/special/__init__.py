@@ -6,5 +6,5 @@
 :mod:`.mount_flags`: a file that has names on several mounts, such as a read-only one.
 :mod:`.programs` and :mod:`.busy_programs`: programs that are executed and written at the same time.
 :mod:`.pid_files` and :mod:`.proc_links`: files and symbolic links that name a process at home.
-:mod:`.cpu_counts`: the files in /sys that tell how many CPUs home has.
+:mod:`.privileged_programs`: set-ID programs.  :mod:`.cpu_counts`: the files in /sys that tell how many CPUs home has.
 """
