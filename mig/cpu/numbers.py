@@ -27,7 +27,7 @@ _HARMLESS = re.compile(
 _HEADER, _SEGMENT, _TAG = struct.Struct("=4sB27xQ14xHH6x"), struct.Struct("=I12xQ16xQ8x"), struct.Struct("=qQ")
 _PT_LOAD, _PT_DYNAMIC = 1, 2
 _DT_NEEDED, _DT_STRTAB, _DT_STRSZ = 1, 5, 10
-_PAGE, _CHUNK, _OVERLAP, _MAX_DYNAMIC = 4096, 1 << 20, 32, 1 << 16
+_PAGE, _CHUNK, _OVERLAP, _MAX_DYNAMIC, _MAX_SEARCHED = 4096, 1 << 20, 32, 1 << 16, 256 << 20
 
 Read = Callable[[int, int], bytes]
 """Returns the bytes at an address, or raises ``OSError``."""
@@ -39,7 +39,8 @@ def count() -> int:
 
 
 def _search(read: Read, start: int, size: int, matches: Callable[[bytes], object]) -> bool:
-    return any(matches(read(at, min(_CHUNK + _OVERLAP, start + size - at))) for at in range(start, start + size, _CHUNK))
+    end = start + min(size, _MAX_SEARCHED)
+    return any(matches(read(at, min(_CHUNK + _OVERLAP, end - at))) for at in range(start, end, _CHUNK))
 
 
 def has_getcpu(read: Read, start: int, code: Iterable[tuple[int, int]]) -> bool:
@@ -75,18 +76,25 @@ class Scanner:
             if m.ino:
                 files.setdefault((m.dev, m.ino, m.path), []).append(m)
         for key, mappings in files.items():
-            code = [(m.start, m.size) for m in mappings if m.perms[:3:2] == "rx"]
-            heads = [m.start for m in mappings if code and not m.offset and m.start <= code[0][0]]  # it may also be mapped as data
-            if key not in self._files and heads and not _HARMLESS.fullmatch(os.path.basename(key[2])):
-                try:
-                    self._files[key] = has_getcpu(partial(libc.process_vm_readv, pid), _first_head(mappings, heads[-1]), code)
-                except (ProcessLookupError, PermissionError):
-                    raise
-                except (OSError, OverflowError):  # it is being loaded or unloaded
-                    continue
-            if self._files.get(key):
+            if (asks := self._files.get(key)) is None:
+                asks = not _HARMLESS.fullmatch(os.path.basename(key[2])) and _asks(pid, mappings)
+                if asks or "w" in mappings[-1].perms:  # else it may not be loaded completely
+                    self._files[key] = asks
+            if asks:
                 return "" if f"\0{ALL_CPUS}=1\0".encode() in b"\0" + procfs.read(f"/proc/{pid}/environ") else key[2]
         return ""
+
+
+def _asks(pid: int, mappings: list[procfs.Mapping]) -> bool:
+    """Apply :func:`has_getcpu` to the file with these mappings."""
+    code = [(m.start, m.size) for m in mappings if m.perms[:3:2] == "rx"]
+    heads = [m.start for m in mappings if code and not m.offset and m.start <= code[0][0]]  # it may also be mapped as data
+    try:
+        return bool(heads) and has_getcpu(partial(libc.process_vm_readv, pid), _first_head(mappings, heads[-1]), code)
+    except (ProcessLookupError, PermissionError):
+        raise
+    except (OSError, OverflowError):  # it is being unloaded, or its file is damaged
+        return False
 
 
 def _first_head(mappings: list[procfs.Mapping], head: int) -> int:

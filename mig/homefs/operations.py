@@ -12,7 +12,7 @@ import errno
 import os
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 
 from mig.homefs import directories, headroom, ioctls, threads
 from mig.homefs import protocol as p
@@ -70,7 +70,7 @@ class Operations(NameOperations):
         self._ahead: dict[int, Version | None] = {}
         self.arrival = Arrival()
         self.databases = Databases(origins, self.arrival, warn)
-        self._has_warned = False
+        self._has_warned, self._warn_once = False, cache(warn)
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.maps_direct = False  # it can map a file shared that bypasses its page cache (Linux 6.6)
@@ -259,7 +259,7 @@ class Operations(NameOperations):
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         node.version = settled(now) if standing is CacheMode.UNKNOWN and node.has_timestamps else None
         self.nodes.recheck_pages(node, now)
-        node.is_privileged = bool(flags & p.FMODE_EXEC) and privileged_programs.check(fd, r.uid, self.warn)
+        node.is_privileged = bool(flags & p.FMODE_EXEC) and privileged_programs.check(fd, r.uid, self._warn_once)
         if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
 
             def invalidate(then: Callable[[], None]) -> None:

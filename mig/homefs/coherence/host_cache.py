@@ -196,10 +196,11 @@ class HostCacheLayer:
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
         """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""
         reply = inner(r)
-        is_untouched = self._sharing.untouched(self._o.nodes.get(r.node).key)
+        is_untouched = self._sharing.untouched((node := self._o.nodes.get(r.node)).key)
         if r.cache & p.WOULD_CACHE and is_untouched and self._policy.opens:
             r.unique |= p.CACHEABLE
-        if r.cache & p.HAS_CACHE and self._policy.names and not is_untouched and (isinstance(reply, Deferred) or self._lags()):
+        may_tell = not (is_untouched or node.virtual)
+        if r.cache & p.HAS_CACHE and self._policy.names and may_tell and (isinstance(reply, Deferred) or self._lags()):
             r.unique |= p.DROP_ALL
         elif r.cache & p.WANTS_ATTRIBUTES and isinstance(reply, int) and self._precedes_stat(r, reply):
             attributes = self._o.nodes.attributes_ahead(r.node)
