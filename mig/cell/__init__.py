@@ -6,6 +6,7 @@ agent while the guest runs, and is the source of the guest's next move and of it
 Start with ``keeper.py``, the keeper's main loop. Then read:
 
 * ``destination.py`` for how a guest is restored, ``running.py`` for how it is followed, and ``host_source.py`` for how it leaves.
+* ``reporting.py`` for its statistics and warnings.
 * ``checkpoint.py`` for taking incremental checkpoints, and ``checkpoint_keeper.py`` for restarting from one.
 * ``lease.py`` for the fencing that keeps two copies of a guest from running.
 * ``stored.py`` for a guest that waits on disk because no node has capacity for it.

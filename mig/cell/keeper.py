@@ -35,7 +35,7 @@ from mig.homefs.callers import HAS_CLOSED, UNLOCK_CLOSED
 from mig.homefs.client import mount
 from mig.kernel import oom, priority, procfs, tracepoints
 from mig.kernel.cgroup import leave_unit
-from mig.messages import cell_network, cell_setup, children, departure, home, keeper_orders, semaphores, split
+from mig.messages import cell_network, cell_queries, cell_setup, children, departure, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.migration import Failed, KeepersRequest
@@ -186,16 +186,16 @@ class Keeper(RunningKeeper):
                 self._tasks.spawn(self._answered(order, self._save(order)))
             case home.Look():
                 self._tasks.spawn(self._send_facts())
-            case home.Offer() as offer:
+            case cell_queries.Offer() as offer:
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
-            case home.Mapped() | home.StandStill() as question:
+            case cell_queries.Mapped() | cell_queries.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, self.tracers.opens, lambda: self.held))
-            case home.Caller() as caller if caller.what in (HAS_CLOSED, UNLOCK_CLOSED):
+            case cell_queries.Caller() as caller if caller.what in (HAS_CLOSED, UNLOCK_CLOSED):
                 self._tasks.spawn(self._answer_closed(caller))
-            case home.Caller() as caller:
+            case cell_queries.Caller() as caller:
                 self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.tracers))
-            case home.Dying(id=number):
-                self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
+            case cell_queries.Dying(id=number):
+                self._tasks.spawn(self.tell_agent(cell_queries.Answer(id=number, on=self.prepared.cell.is_dying())))
             case cell_network.Network(network=lent):
                 self.network.change(lent)
             case cell_network.Datagram(packet=packet):
@@ -208,7 +208,7 @@ class Keeper(RunningKeeper):
                 address = self.network.who_has(protocol, local)
                 await self.tell_agent(cell_network.Bound(protocol=protocol, local=local, address=address))
 
-    async def _answer_closed(self, m: home.Caller) -> None:
+    async def _answer_closed(self, m: cell_queries.Caller) -> None:
         """Answer a query of :mod:`mig.agent.resources.closed_locks`. A guest that is moving or being killed keeps its locks."""
 
         def is_running() -> bool:
@@ -220,7 +220,7 @@ class Keeper(RunningKeeper):
                 on = await asyncio.to_thread(self.positions.is_closed, m.ino, self.guest.pids, is_deleted=not m.size) and is_running()
                 if on and m.what == UNLOCK_CLOSED:
                     await asyncio.to_thread(self.positions.unlock, m.ino)
-        await self.tell_agent(home.Answer(id=m.id, on=on))
+        await self.tell_agent(cell_queries.Answer(id=m.id, on=on))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
         """Handle a request from this node's omdiscd: freeze, resume, kill or inspect the guest."""

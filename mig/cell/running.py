@@ -1,4 +1,4 @@
-"""A keeper's watch over its running guest: stops, exit, survivors, statistics, warnings and the loss of home's files."""
+"""A keeper's watch over its running guest: stops, exit, survivors and the loss of home's files."""
 
 from __future__ import annotations
 
@@ -13,46 +13,38 @@ import threading
 import time
 from functools import partial
 
-from mig import job_stderr, losses, timeouts
-from mig.agent.cgroups import FROZEN
+from mig import job_stderr, timeouts
 from mig.agent.termination.exit_report import STDERR_LINGER_S
-from mig.cell import agent_link, late_stops, lease, older_home, survivors, wall_clock
+from mig.cell import agent_link, late_stops, older_home, survivors
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
-from mig.cell.destination import DestinationKeeper
 from mig.cell.namespaces.cell import Exited, Stopped
+from mig.cell.reporting import ReportingKeeper
 from mig.cell.signal_confirmations import SignalConfirmations
 from mig.cell.survivors import Survivors
-from mig.checkpoints import CUT_OFF
-from mig.checkpoints.lease import SILENT_S
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.client import mount, pending
-from mig.kernel import clocks, priority, procfs
+from mig.kernel import priority, procfs
 from mig.messages import cell_setup, departure, home
 from mig.messages.children import Origin
-from mig.messages.message import Message
 from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.machine import Source, State
-from mig.migration.runner import Runner
 from mig.model import NodeInfo
 from mig.os_errors import failure
-from mig.tasks import POLL_S, beat, lasting, wait_for
+from mig.tasks import lasting, wait_for
 
 log = logging.getLogger(__name__)
 
 _STOPS = (signal.SIGSTOP, signal.SIGTSTP)
-_FIRST_REPORT_S = 0.05
-"""Seconds before the first statistics of a program that has just started. A shorter one's exit does not wait for them."""
 
 
-class RunningKeeper(DestinationKeeper):
-    """The part of a keeper that follows its running guest, and reports on it to home."""
+class RunningKeeper(ReportingKeeper):
+    """The part of a keeper that follows its running guest."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
-        self._moving: Runner | None = None
         self._departure: Source | None = None
         """The state machine of the present or last move of the whole guest."""
         self._without_files = False
@@ -65,8 +57,6 @@ class RunningKeeper(DestinationKeeper):
         self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
         self.parked: mount.FuseMount | None = None
         """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
-        self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
-        self.holding = self._has_reported_skew = False
         self._survivors: Survivors | None = None
         self._direct_signals = DirectSignals(lambda warning: self.guest.warnings.append(warning))
         self._confirmations = SignalConfirmations(lambda: agent_link.connect(self.home, self.request, kind="signals"))
@@ -90,16 +80,6 @@ class RunningKeeper(DestinationKeeper):
     async def _read_agent(self) -> None:
         """Handle the home agent's messages until it is gone."""
         raise NotImplementedError
-
-    async def tell_agent(self, m: Message) -> None:
-        """Send one message to the home agent, and act on those that an older one ignores."""
-        notice = None
-        if self.older_home is not None and (notice := older_home.as_notice(m)) is not None:
-            self.older_home.keep(notice)
-        await super().tell_agent(m)
-        if notice is not None:
-            about = {"t": time.time(), "kind": notice.kind, "pid": self.row.pid, "comm": self.row.comm, "home": self.home.name}
-            await self.watchers.event(**about, outcome="warning", reason=notice.text)
 
     def _on_stderr_closed(self) -> None:
         if self.older_home is not None:
@@ -360,20 +340,6 @@ class RunningKeeper(DestinationKeeper):
         if self._survivors is not None and HomesPart.from_map(order.request).root_group is None:
             raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
 
-    async def _report(self) -> None:
-        if self.request.start is not None:
-            await asyncio.sleep(_FIRST_REPORT_S)
-        while True:
-            self.row.rss = max(self.guest.rss(), 0 if self.memory.done else self.facts.rss)  # arriving pages are not resident yet
-            self.used()
-            self.row.stands = self._stall_reason()
-            await self._ping()
-            if self.tracers.offset_queries is not None and self.tracers.offset_queries.needs_poll():
-                await asyncio.to_thread(self.tracers.offset_queries.poll)
-            if not self.holding:  # else the next keeper reports
-                await self._send_stats()
-            await beat(1)
-
     def _check_parent(self, exited: int | None = None) -> None:
         """Let the guest see its parent's exit, if home has reported that now (``exited`` is its PID) or earlier."""
         self._has_parent_exited |= exited == self.facts.ppid
@@ -387,77 +353,6 @@ class RunningKeeper(DestinationKeeper):
         except OSError as e:
             what = f"{self.node.name} cannot tell whether its last changes to mapped files have reached home ({e})"
             self.guest.warnings.append(f"{what}; if it writes files through mmap, check them")
-
-    async def send_warnings(self) -> None:
-        """Tell home of the system calls that may have had another effect than without a move."""
-        if self.tracers.probes is not None:
-            await self.tracers.probes.flush()
-        if self.tracers.directory_locks is not None:
-            await self.tracers.directory_locks.flush()
-        if self.tracers.parent_death is not None:
-            await self.tracers.parent_death.flush(self.guest, self.tell_agent)
-        warnings = self.tracers.take_warnings() + losses.take_warnings(self.node.name)
-        notices = [home.Notice(kind="error", text=warning, prints=True) for warning in warnings]
-        notices += self.tracers.cpu_clocks.take() + self.tracers.cpus.take()
-        notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
-        if not self.held:  # CRIU changes the registers
-            self.tracers.opens.check()
-        self.doubts += losses.take(self.node.name) + self.proxies.take_losses(self.node.name)
-        while self.doubts:
-            notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings, self.tracers.directory_locks):
-            while source is not None and source.warnings:
-                notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
-        for notice in notices:
-            await self.tell_agent(notice)
-
-    async def _send_stats(self) -> None:
-        await self.send_warnings()
-        self.row.cpu_s = self.guest.cpu_s()
-        await self.tell_agent(home.Stats.from_map(vars(self.row)))
-
-    async def _report_ipc(self) -> None:
-        reported: list[str] = []
-        while True:
-            await beat(2 * POLL_S)
-            if (objects := self.ipc.created()) != reported:
-                await self.tell_agent(home.IpcObjects(objects=objects))
-                reported = objects
-
-    async def _report_skew(self, ahead: int) -> None:
-        if ahead and not (self._has_reported_skew or self.holding or self.home.id == self.node.id):
-            self._has_reported_skew = True
-            await self.tell_agent(wall_clock.describe_skew(ahead, self.node.name, self.home.name))
-
-    async def _ping(self) -> None:
-        await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
-
-    def _stall_reason(self) -> str:
-        if self._lease.is_frozen and self._lease.paused:
-            return FROZEN
-        if self._lease.is_frozen:
-            return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
-        if self.memory.lacks_memory:
-            return f"its pages wait for memory on {self.node.name}: free some there, or raise its memory limit"
-        if self._pong is None or self.holding:
-            return ""
-        received, pong = self._pong
-        if time.monotonic() - received > SILENT_S * timeouts.factor():
-            return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
-        if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
-            return f"it waits for input: {CUT_OFF}"
-        return self.network.stall_reason
-
-    async def _enforce_limits(self) -> None:
-        reported: list[str] = []
-        while self.host_cgroups is not None and not self.holding:
-            if self._moving is None and (failures := self.host_cgroups.enforce()) != reported:
-                reported = failures
-                if failures:
-                    why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
-                    about = {"pid": self.facts.pid, "comm": self.row.comm, "home": self.home.name}
-                    await self.watchers.event(t=time.time(), kind="limits", outcome="failed", reason=why, **about)
-            await beat(1)
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
         """Kill the guest and abort the mount when the connection to home's file server is lost.

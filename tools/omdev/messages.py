@@ -25,8 +25,8 @@ The two ends of these connections may run different versions: two nodes may, and
 and keepers. So every new field has a default, which applies if the peer does not send it, and unknown fields are ignored.
 """
 _BETWEEN_VERSIONS = (
-    "watch", "orders", "keeper_orders", "migration", "home", "cell_setup", "cell_network", "departure", "children", "split", "semaphores",
-    "pages", "nodes", "join", "guard", "replicas",
+    "watch", "orders", "keeper_orders", "migration", "home", "cell_setup", "cell_network", "cell_queries", "departure", "children", "split",
+    "semaphores", "pages", "nodes", "join", "guard", "replicas",
 )  # fmt: skip
 """The protocols whose ends may differ in version, in the order in which a move uses them."""
 _HELPERS = """

@@ -25,8 +25,9 @@ from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, OPENS_DEVICE, PROBE
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
+from mig.messages.cell_queries import Answer, Caller, Dying, Mapped, Offer, StandStill
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Caller, Dying, LockedDirectories, Mapped, Notice, Offer, Running, StandStill
+from mig.messages.home import LockedDirectories, Notice, Running
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.tasks import Tasks, wait_for

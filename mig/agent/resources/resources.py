@@ -26,7 +26,7 @@ from mig.errors import CannotMove, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import as_owner, clocks, mount_api, procfs
-from mig.messages import cell_network, cell_setup, departure, home, semaphores
+from mig.messages import cell_network, cell_queries, cell_setup, departure, home, semaphores
 from mig.messages import file_server as f
 from mig.messages.message import read
 from mig.messages.migration import Taken
@@ -326,7 +326,7 @@ class Resources:
                     # a stored guest's files were checked when it was stored
                     files = [] if stored else (await self.files.ask(f.AskRefused(files=wanted), f.Refused)).files
                     await k.send(cell_setup.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
-            case home.Answer() as answer:
+            case cell_queries.Answer() as answer:
                 self.conflicts.on_answer(answer)
             case cell_setup.AskBusy(img=img):
                 if self._keepers.is_local(k):

@@ -46,7 +46,7 @@ from mig.homefs.client import prefetch
 from mig.homefs.inode_numbers import may_be
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
-from mig.messages.home import Answer, Caller
+from mig.messages.cell_queries import Answer, Caller
 from mig.messages.message import Message
 from mig.tasks import wait_for
 

@@ -12,7 +12,7 @@ from mig.deputy import short_writes
 from mig.homefs.client.prefetch import is_homes
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import procfs
-from mig.messages.home import Answer, Mapped, StandStill
+from mig.messages.cell_queries import Answer, Mapped, StandStill
 from mig.messages.message import Message
 
 _FUTEX_WAITV = 449

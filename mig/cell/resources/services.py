@@ -26,7 +26,8 @@ from mig.channels.sockets import CREDENTIALS
 from mig.inspect.sockets import UnixDiag
 from mig.kernel import libc, netlink, procfs
 from mig.kernel.ready import readable
-from mig.messages.home import Answer, Notice, Offer, Reached
+from mig.messages.cell_queries import Answer, Offer
+from mig.messages.home import Notice, Reached
 from mig.messages.message import Message
 from mig.messages.migration import Taken
 from mig.model import External

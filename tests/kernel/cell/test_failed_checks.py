@@ -22,8 +22,8 @@ from mig.cell.resources.proc_opens import ProcOpens
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.kernel import hierarchies, libc
+from mig.messages.cell_queries import Answer, Offer
 from mig.messages.children import Probed
-from mig.messages.home import Answer, Offer
 from mig.pids.ranges import PidRange, singles
 
 

@@ -8,7 +8,7 @@ from mig import eventloop, losses
 from mig.cell.resources import callers
 from mig.cell.resources.tracers import Tracers
 from mig.homefs.callers import LOCKED_DIRECTORY
-from mig.messages.home import Answer, Caller
+from mig.messages.cell_queries import Answer, Caller
 
 
 def test_an_unexpected_error_is_answered_and_reported():

@@ -11,6 +11,7 @@ from mig import wire
 from mig.messages import (
     cell,
     cell_network,
+    cell_queries,
     cell_setup,
     control,
     departure,
@@ -87,7 +88,7 @@ def test_each_message_between_keeper_and_home_is_listened_to() -> None:
     for by, kinds in heard.items():
         assert len({k.op for k in kinds}) == len(kinds), "one word has one meaning"
         assert {k.by for k in kinds} == {by}
-    every = [k for module in (home, cell_setup, cell_network, departure) for k in vars(module).values()]
+    every = [k for module in (home, cell_setup, cell_network, cell_queries, departure) for k in vars(module).values()]
     answers = {a for k in every if isinstance(k, type) and issubclass(k, Message) for a in k.answered}
     for k in every:
         if isinstance(k, type) and issubclass(k, Message) and k not in (Message, home.Hello, units.Cgroups):  # the last is only a field
