@@ -44,8 +44,8 @@ class HomeGuest:
         """The facts of the process as it left home."""
         self.has_lost_parent = False
         """Whether the job was resumed from a checkpoint by another process than its parent."""
-        self.is_placed = False
-        """Whether its user has sent it away from home, and not a balancer."""
+        self.forgoes_devices = False
+        """Whether it stays on its host when it opens a device of home's: its user has sent it there, or it has failed to return."""
         self.life = Life()
         self.tasks = Tasks(self.report_error)
         self.row = GuestState(

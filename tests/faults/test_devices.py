@@ -19,6 +19,7 @@ home = os.stat("/").st_dev
 while os.stat("/").st_dev == home:
     sum(range(1_000_000))
 os.listdir("/dev/dri"), os.stat(sys.argv[1])
+exec(sys.argv[2])
 print(open(sys.argv[1], "rb", buffering=0).read(2), flush=True)
 """
 
@@ -30,15 +31,25 @@ def devices(lab: LabUnderTest) -> Iterator[None]:
     lab.run("n1", "rm -r /dev/gpu /dev/dri", check=True)
 
 
-@pytest.mark.parametrize("path", ["/dev/gpu", "/dev/dri/card0"])
-def test_one_that_the_balancer_has_moved_opens_it_at_home(own_lab: Callable[..., LabUnderTest], path: str) -> None:
+def balanced(own_lab: Callable[..., LabUnderTest], path: str, first: str = "") -> tuple[str, list[str]]:
+    """The output and the route of a job that the balancer moves, and that then executes ``first`` and reads ``path``."""
     lab = own_lab("--set", "auto=mosrun", nodes=2)
     lab.run("n1", MAKE, check=True)
-    jobs = [lab.spawn("n1", ["mosrun", "python3", "-Sc", JOB, path], uid=1000) for _ in range(2)]
+    jobs = [lab.spawn("n1", ["mosrun", "python3", "-Sc", JOB, path, first], uid=1000) for _ in range(2)]
     lab.wait_for(lambda: not all(lab.alive("n1", pid) for pid in jobs), "one of them has moved and ended")
-    (pid,) = [pid for pid in jobs if not lab.alive("n1", pid)]
-    assert lab.output("n1", pid) == "b'\\x00\\x00'\n"
-    assert [e["to"] for e in lab.events("n1", kind="move", pid=pid, outcome="arrived")] == ["n2", "n1"]
+    pid = next(pid for pid in jobs if not lab.alive("n1", pid))
+    lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "its end is reported")
+    return lab.output("n1", pid), [e["to"] for e in lab.events("n1", kind="move", pid=pid, outcome="arrived")]
+
+
+@pytest.mark.parametrize("path", ["/dev/gpu", "/dev/dri/card0"])
+def test_one_that_the_balancer_has_moved_opens_it_at_home(own_lab: Callable[..., LabUnderTest], path: str) -> None:
+    assert balanced(own_lab, path) == ("b'\\x00\\x00'\n", ["n2", "n1"])
+
+
+def test_one_that_cannot_return_gets_an_error_and_a_warning(own_lab: Callable[..., LabUnderTest]) -> None:
+    output, route = balanced(own_lab, "/dev/gpu", "import ctypes; ctypes.CDLL(None).inotify_init()")
+    assert route == ["n2"] and "PermissionError" in output and "/dev/gpu, which works only at home, but it could not come home" in output
 
 
 @pytest.mark.parametrize("options", ["-N n2", "-A 1h -N n2"])

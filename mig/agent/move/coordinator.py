@@ -92,7 +92,7 @@ class MoveCoordinator:
         result: MoveResult = {}
         self.order = order
         if g.row.where == g.node.name and not was_stored:
-            g.is_placed = not wanted.auto
+            g.forgoes_devices = not wanted.auto
         g.post(MoveAdvanced(Move.RUNNING))
         try:
             if wanted.kind != "store" and g.node.name in (g.row.where, order.to.name):

@@ -149,7 +149,8 @@ class ConflictResolver:
     async def _ask_caller(self, files: FileServerLink, m: fileserver_queries.Caller) -> None:
         """Relay a query of :mod:`mig.homefs.callers`."""
         await self._wait_for_move()
-        on, what = False, PROBES_DEVICE if m.what == OPENS_DEVICE and (self._guest.is_placed or self._is_checkpointed()) else m.what
+        stays = m.what == OPENS_DEVICE and (self._guest.forgoes_devices or self._is_checkpointed())
+        on, what = False, PROBES_DEVICE if stays else m.what
         if self._can_ask:
             size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what in WITH_PATH else None
             on = await self._ask_patiently(Caller(id=next(self._numbers), what=what, tid=m.tid, ino=m.ino, size=size, path=path))
@@ -165,17 +166,21 @@ class ConflictResolver:
         await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=on).to_map())
         if first:
             reason = COMES_HOME[m.what].format(m.name)
-            is_open = m.what != LOCKED_DIRECTORY  # the file server repeats that query
-            await self._thaw_if_away(files, self._finish_open(reason) if is_open else self._move_home_or_wait(reason))
+            if m.what == LOCKED_DIRECTORY:  # the file server repeats that query
+                await self._thaw_if_away(files, self._move_home_or_wait(reason))
+            else:
+                await self._thaw_if_away(files, self._finish_open(reason, is_device=m.what == OPENS_DEVICE))
 
-    async def _finish_open(self, reason: str) -> bool:
+    async def _finish_open(self, reason: str, *, is_device: bool) -> bool:
         """Bring home a guest that is frozen in an open. Return True, after telling its user, if it is still away."""
         self._wait = WAITS_S[0]
         for _ in range(OPEN_ATTEMPTS - 1 if self._holds_opens else 0):
             if not await self._move_home_or_wait(reason):
                 return False
         if why := await self._try_move_home(reason):
-            self.notify(Notice(kind="error", text=f"{reason}, but it could not come home: {why}; {losses.RUN_AGAIN}", unreliable=True))
+            text = f"{reason}, but it could not come home: {why}; {losses.RUN_AGAIN}"
+            self.notify(Notice(kind="error", text=text, unreliable=not is_device, prints=True))
+            self._guest.forgoes_devices |= is_device
             if not self._holds_opens:  # the open goes on, and may block until the guest is at home
                 self._tasks.spawn(self.recall(reason))
         return bool(why)

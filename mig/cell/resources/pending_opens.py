@@ -56,16 +56,20 @@ class PendingOpens:
                 losses.report(_RETURNED)
 
     def fail(self) -> None:
-        """Make the calls of the frozen guest return EOPNOTSUPP, and report that. A descriptor that one has got stays open. Blocking."""
+        """Make the calls of the frozen guest return EOPNOTSUPP, and report that. A descriptor that one has got stays open. Blocking.
+
+        A call that fails here anyway returns EACCES, of which home warns.
+        """
         self.check()
         calls, self._calls = self._calls, {}
         for tid, call in calls.items():
             try:
-                _resume_at(tid, call, call.pc, -errno.EOPNOTSUPP & U64)
+                _resume_at(tid, call, call.pc, -(errno.EACCES if tid in self._failing else errno.EOPNOTSUPP) & U64)
             except OSError:  # it has another tracer, or was killed
                 losses.report(_RETURNED)
             else:
-                losses.report(f"{_WHAT} has failed, because that works only at home")
+                if tid not in self._failing:
+                    losses.report(f"{_WHAT} has failed, because that works only at home")
 
 
 def _has_left(tid: int, call: procfs.Syscall) -> bool:
