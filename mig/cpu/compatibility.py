@@ -44,6 +44,12 @@ def against(uses: Abilities, node: NodeInfo, me: NodeInfo, who: str = "", home: 
     return ""
 
 
+def lacking(node: NodeInfo, home: NodeInfo) -> str:
+    """Return the names of the features that ``home``'s CPU has and ``node``'s lacks, or ""."""
+    there, at_home = of(node, home), of(home, node)
+    return _several(names) if there and at_home and (names := sorted(at_home.features - there.features)) else ""
+
+
 def other_layout(node: NodeInfo, me: NodeInfo) -> bool:
     """Return whether ``node``'s CPU saves registers in signal frames in another layout than this one (:mod:`mig.cpu.frames`)."""
     there, here = of(node, me), Abilities.from_text(me.can)

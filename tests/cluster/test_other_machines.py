@@ -240,3 +240,12 @@ def test_the_balancer_keeps_native_compiles_on_the_same_cpu(own_lab: Any, monkey
     jobs = [lab.spawn("n1", [MOSRUN, "sh", "-c", "while :; do :; done", "-march=native"], uid=1000) for _ in range(6)]
     lab.wait_for(lambda: sum(where(lab, pid) == "n2" for pid in jobs) >= 2, "two have moved to n2")
     assert not lab.events("n1", kind="move", to="n3")
+
+
+@pytest.mark.thorough
+def test_an_illegal_instruction_on_a_lesser_cpu_is_explained(mixed: Any) -> None:
+    lab = mixed("n3")
+    script = "cd $(mktemp -d); gcc -o trap -x c - <<< 'int main() { __builtin_trap(); }'; mosrun -N $0 sh -c './trap; true'; rm -r $PWD"
+    for node, warnings in ("n3", 1), ("n2", 0):
+        r = lab.run("n1", ["bash", "-c", script, node], 1000, check=True)
+        assert r.stderr.count("an illegal instruction on n3, whose CPU lacks popcnt and sse4_2") == r.stderr.count("mosrun:") == warnings

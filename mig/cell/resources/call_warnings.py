@@ -219,6 +219,12 @@ class CallWarnings:
             warning = f"{what}, which a shell takes for its exit; if it watches that process, run it without moves or checkpoints"
             self._add(partial(Counter, "syscalls/sys_enter_kill", f"sig == 0 && pid == {pid}", cgroup=str(cgroup)), warning)
 
+    def watch_instructions(self, cgroup: Path, lacking: str) -> None:
+        """Detect illegal instructions on a CPU that is ``lacking`` features of home's. A script may go on after such a crash."""
+        what = f"it has executed an illegal instruction on {self._node}, whose CPU lacks {lacking}"
+        warning = f"{what}; if it was built for its home's CPU, run it there (mosrun -h) or on such nodes (mosrun -j)"
+        self._add(partial(Counter, "signal/signal_generate", f"sig == {signal.SIGILL:d} && code > 0", cgroup=str(cgroup)), warning)
+
     def watch_leases(self, cgroup: Path) -> None:
         """Detect requests for leases and directory notifications, which this kernel grants itself."""
         what = f"it has used F_SETLEASE or F_NOTIFY on {self._node}, where they do not notice processes on other nodes"

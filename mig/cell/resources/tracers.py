@@ -26,7 +26,7 @@ from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.channels.missed_polls import MissedPolls, is_shared_stdin
-from mig.cpu import features, native
+from mig.cpu import compatibility, features, native
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter, reusing
 from mig.messages.message import Message
@@ -87,6 +87,8 @@ class Tracers:
         if request.kind == "remote":
             if not native.is_same_cpu(host, request.home):
                 self.native_builds.start(cgroup, on_failure)
+            if lacking := compatibility.lacking(host, request.home):
+                self._calls.watch_instructions(cgroup, lacking)
             self._calls.watch_leases(cgroup)
             self._calls.watch_mounts(cgroup)
             self._calls.watch_interfaces(cgroup, request.network)
