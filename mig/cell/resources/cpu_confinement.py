@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import Callable, Iterable
 
@@ -31,6 +32,7 @@ class CpuConfinement:
         self._limits: dict[bytes, int] = {}  # the CPU count that a process may have read, by the auxv of its exec
         self._unpinned: set[int] = set()  # processes with a thread whose own CPU is missing here
         self._original: dict[int, tuple[set[int], set[int]]] = {}  # by thread: the mask that it got at the arrival, and the one before
+        self._replaced: dict[frozenset[int], set[int]] = {}  # by imposed mask: the one before, for threads that have inherited it
         self._examined: dict[int, tuple[bytes, str, str]] = {}  # by process: auxv, VmLib, and the file that asks for CPU numbers
         self._lock, self._is_needed = asyncio.Lock(), asyncio.Event()
         self._notices: list[Notice] = []
@@ -51,14 +53,14 @@ class CpuConfinement:
                     mask = self._below(before, limit)
                     if len(wanted) == 1 and not wanted <= mask:
                         self._unpinned.add(pid)
-                    self._original[tid] = (mask := mask & wanted or mask), before
-                    os.sched_setaffinity(tid, mask)
+                    self._original[tid] = _bind(tid, mask & wanted or mask), before
 
     def _below(self, mask: set[int], limit: int) -> set[int]:
         """Return the CPUs of ``mask`` below ``limit``, or else all such CPUs that we may use, or else ``mask``."""
         allowed = {cpu for cpu in mask if cpu < limit} or {cpu for cpu in os.sched_getaffinity(0) if cpu < limit} or mask
         if allowed != mask and allowed not in self._settings.imposed:
             self._settings.imposed.append(allowed)
+            self._replaced[frozenset(allowed)] = mask
         return allowed
 
     async def before_count(self, pid: int, homes: int) -> None:
@@ -98,9 +100,9 @@ class CpuConfinement:
                 mask = os.sched_getaffinity(tid)
                 given, before = self._original.pop(tid, (None, None))
                 if before is not None and mask == given:
-                    os.sched_setaffinity(tid, before)
-                elif mask in self._settings.imposed:  # inherited
-                    os.sched_setaffinity(tid, os.sched_getaffinity(0))
+                    _bind(tid, before)
+                elif wider := self._replaced.get(frozenset(mask)):
+                    _bind(tid, wider)
 
     def _confine(self, pid: int, path: str, limit: int, *, is_timely: bool) -> None:
         seen: set[int] = set()
@@ -110,7 +112,7 @@ class CpuConfinement:
             if any(after >= limit or (before >= limit and not is_timely) for before, after in masks):
                 what = f"{path} asks for the number of its CPU, and on {self._node} may have got one beyond the {limit} that it has counted"
                 self._tell(f"{what}; {losses.RUN_AGAIN}", prints=True)
-            if all(before < limit for before, _ in masks):
+            if all(before == after for before, after in masks):
                 break
         if pid in self._unpinned:
             what = f"{path} asks for the number of its CPU, and a thread of it cannot stay bound to its own CPU on {self._node}"
@@ -123,8 +125,7 @@ class CpuConfinement:
         """Return the highest CPU that the thread could use before and afterwards."""
         with contextlib.suppress(*_EXITED):
             if max(before := os.sched_getaffinity(tid)) >= limit:
-                os.sched_setaffinity(tid, after := self._below(before, limit))
-                return max(before), max(after)
+                return max(before), max(_bind(tid, self._below(before, limit)))
         return 0, 0
 
     def _tell(self, text: str, *, prints: bool) -> None:
@@ -135,6 +136,16 @@ class CpuConfinement:
     def take(self) -> list[Notice]:
         """Return the notices that have become due. Each is returned once."""
         return [self._notices.pop(0) for _ in range(len(self._notices))]
+
+
+def _bind(tid: int, mask: set[int]) -> set[int]:
+    """Set a thread's affinity, unless its cpuset has none of these CPUs, and return the result."""
+    try:
+        os.sched_setaffinity(tid, mask)
+    except OSError as e:
+        if e.errno != errno.EINVAL:
+            raise
+    return os.sched_getaffinity(tid)
 
 
 def _auxv(pid: int) -> bytes:
