@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterable
 
 from mig.cpu import compatibility
 from mig.kernel import procfs
@@ -22,9 +21,13 @@ def option_of(pid: int) -> str:
     return next((argument.decode() for argument in _arguments(pid) if _OPTION.fullmatch(argument)), "")
 
 
-def may_compile(pids: Iterable[int]) -> bool:
-    """Return whether one of these processes has such an option, also within an argument, as make or a shell may."""
-    return any(_OPTION.search(argument) for pid in pids for argument in _arguments(pid))
+def suitable(pid: int, nodes: list[NodeInfo], me: NodeInfo) -> list[NodeInfo]:
+    """Return ``nodes``, or only those with our CPU if process ``pid`` or a descendant has such an option, also within an argument."""
+    same = [n for n in nodes if is_same_cpu(n, me)]
+    with contextlib.suppress(ProcessLookupError):
+        if len(same) < len(nodes) and any(_OPTION.search(argument) for p in procfs.tree(pid) for argument in _arguments(p)):
+            return same
+    return nodes
 
 
 def is_same_cpu(node: NodeInfo, other: NodeInfo) -> bool:

@@ -8,6 +8,7 @@ import time
 from dataclasses import replace
 
 from mig.config import Config
+from mig.cpu import native
 from mig.economy.judge import DRAG_MAX, NEW_S, Candidate
 from mig.economy.steps import Kind
 from mig.errors import BadInput, MigError
@@ -225,7 +226,7 @@ class Candidates:
             return allowed
         try:
             nodes = self.mover.targets.fit(self.mover.uses(subject := self.mover.subject(pid, parts=True)))
-            fit = {n.name for n in (self.mover.targets.for_compilers(pid, nodes) if subject.home == me.name else nodes)}
+            fit = {n.name for n in (native.suitable(pid, nodes, me) if subject.home == me.name else nodes)}
         except (BadInput, ProcessLookupError):
             return allowed  # it has ended
         return frozenset(fit & allowed if allowed else fit) or frozenset({me.name})

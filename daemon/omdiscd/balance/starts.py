@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from mig import timeouts
+from mig.cpu import native
 from mig.economy import manager
 from mig.economy.judge import Candidate
 from mig.economy.policies import Situation
@@ -84,7 +85,7 @@ class Starts:
         me, here = self.targets.me(), self.here()
         allowed = [n for n in self.targets.open() if not names or n.name in names]
         must_leave = bool(names) and me.name not in names
-        nodes = {n.id: n for n in self.targets.for_compilers(pid, allowed) or (allowed if must_leave else ())}
+        nodes = {n.id: n for n in native.suitable(pid, allowed, me) or (allowed if must_leave else ())}
         s = Situation(here, [v for v in self.targets.views() if v.id in nodes], (), self.targets.knobs, len(self.targets.nodes()))
         who = reservation(me.id, pid)
         job = Candidate(pid, "", 0.0, START_MEM, placed=True)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import time
 from collections.abc import Callable
 
 from mig import timeouts
 from mig.config import Config
-from mig.cpu import compatibility, native
+from mig.cpu import compatibility
 from mig.cpu.features import Abilities
 from mig.economy.judge import Knobs
 from mig.economy.measured import Measured
 from mig.economy.price import NodeView
 from mig.errors import BadInput
-from mig.kernel import procfs
 from mig.messages.message import M, Message, read
 from mig.messages.nodes import AskEvents, AskInfo, AskProcesses, Consider, Considered, Events, Info, Processes, Reserve, Reserved, Unknown
 from mig.model import NodeInfo, ProcessFacts
@@ -114,14 +112,6 @@ class Targets:
         """Return the nodes of :meth:`open` whose CPU has all the features ``uses``."""
         me = self.me()
         return [n for n in self.open() if uses is None or not compatibility.against(uses, n, me)]
-
-    def for_compilers(self, pid: int, nodes: list[NodeInfo]) -> list[NodeInfo]:
-        """Return ``nodes``, or only those with our CPU if the local process ``pid`` or a descendant may compile for the CPU it runs on."""
-        same = [n for n in nodes if native.is_same_cpu(n, self.me())]
-        with contextlib.suppress(ProcessLookupError):
-            if len(same) < len(nodes) and native.may_compile(procfs.tree(pid)):
-                return same
-        return nodes
 
     def kinds(self) -> tuple[list[Abilities], list[str]]:
         """Return the CPU features of all known nodes, and the names of the nodes whose features are unknown."""
