@@ -21,9 +21,10 @@ _SYMBOLS = b"sched_getcpu\0", b"\0getcpu\0", b"__rseq_offset\0", b"__rseq_abi\0"
 _GETCPU_CALL = re.compile(rb"\xb8\x35\x01\x00\x00.{0,16}\x0f\x05", re.DOTALL)  # mov $SYS_getcpu, %eax; syscall
 _HARMLESS = re.compile(
     r"(libc|ld|libuv|libnode|libnuma|libhwloc)[.-].*|node"  # they only offer the call
-    r"|(libjemalloc|libarrow|_?polars).*"  # jemalloc makes it only for per-CPU arenas, which are off by default
     r"|(libgpr|libgrpc|cygrpc|_?duckdb|libduckdb|libabsl_).*"  # they check the number, take its remainder, or print it
 )
+_JEMALLOC, _PER_CPU_ARENAS = re.compile(r"(libjemalloc|libarrow|_?polars).*"), b"percpu_arena:"
+"""Files that make the call only for jemalloc's per-CPU arenas, and the option in ``MALLOC_CONF`` that enables those."""
 _HEADER, _SEGMENT, _TAG = struct.Struct("=4sB27xQ14xHH6x"), struct.Struct("=I12xQ16xQ8x"), struct.Struct("=qQ")
 _PT_LOAD, _PT_DYNAMIC = 1, 2
 _DT_NEEDED, _DT_STRTAB, _DT_STRSZ = 1, 5, 10
@@ -71,17 +72,22 @@ class Scanner:
 
     def find(self, pid: int) -> str:
         """Return the path of such a file in the process, or "". Blocks, and raises ``ProcessLookupError`` or ``FileNotFoundError``."""
+        environment = b"\0" + procfs.read(f"/proc/{procfs.live_thread(pid)}/environ")
+        if f"\0{ALL_CPUS}=1\0".encode() in environment:
+            return ""
         files: dict[tuple[str, int, str], list[procfs.Mapping]] = {}
         for m in procfs.maps(pid):
             if m.ino:
                 files.setdefault((m.dev, m.ino, m.path), []).append(m)
         for key, mappings in files.items():
+            if _HARMLESS.fullmatch(name := os.path.basename(key[2])) or (_JEMALLOC.fullmatch(name) and _PER_CPU_ARENAS not in environment):
+                continue
             if (asks := self._files.get(key)) is None:
-                asks = not _HARMLESS.fullmatch(os.path.basename(key[2])) and _asks(pid, mappings)
+                asks = _asks(pid, mappings)
                 if asks or "w" in mappings[-1].perms:  # else it may not be loaded completely
                     self._files[key] = asks
             if asks:
-                return "" if f"\0{ALL_CPUS}=1\0".encode() in b"\0" + procfs.read(f"/proc/{pid}/environ") else key[2]
+                return key[2]
         return ""
 
 

@@ -100,3 +100,12 @@ def test_a_process_that_could_use_further_cpus_gets_a_warning(own_lab: Labs, ste
         s.do(f"import ctypes; load = lambda: ctypes.CDLL({LIBRARY!r}); {steps}")
         lab.wait_for(lambda: s.ask(MASK) == [0], "it is confined")
         assert s.end() == 0 and f"{LIBRARY} asks for the number of its CPU, and on n2 may have got one beyond the 1" in s.last_words()
+
+
+@pytest.mark.parametrize(("options", "mask"), [("narenas:1", ALL), ("percpu_arena:percpu", [0])])
+def test_jemalloc_is_exempt_only_without_arenas_for_each_cpu(own_lab: Labs, options: str, mask: list[int]) -> None:
+    lab = pool(own_lab, "n1")
+    lab.run("n1", ["cp", LIBRARY, renamed := "/var/tmp/libjemalloc.so.2"], check=True)
+    with servant(lab, env={"MALLOC_CONF": options}, wrapper=ON_N2) as s:
+        s.do(f"import ctypes; ctypes.CDLL({renamed!r}); os.cpu_count()")
+        assert s.ask(MASK) == mask

@@ -9,6 +9,7 @@ import stat
 import time
 from collections.abc import Collection
 
+from mig.homefs.node import is_device
 from mig.model import ProcessFacts
 from mig.sandbox.devices import DEVICES
 
@@ -28,8 +29,7 @@ def _scan(uid: int, groups: Collection[int], *_version: float) -> list[str]:
     for name in sorted(set(os.listdir("/dev")) - _OMITTED):
         with contextlib.suppress(OSError):  # it was removed, or is a dangling link
             st = os.stat(path := f"/dev/{name}")
-            is_device = stat.S_ISCHR(st.st_mode) or stat.S_ISBLK(st.st_mode)
-            if name.isascii() and (stat.S_ISDIR(st.st_mode) or (is_device and _may_open(path, st, uid, groups))):
+            if name.isascii() and (stat.S_ISDIR(st.st_mode) or (is_device(st.st_mode) and _may_open(path, st, uid, groups))):
                 found.append(name)
     return found
 

@@ -156,7 +156,8 @@ class ConflictResolver:
             on = await self._ask_patiently(Caller(id=next(self._numbers), what=what, tid=m.tid, ino=m.ino, size=size, path=path))
         if on and what == PROBES_DEVICE and m.name not in self._probed:
             self._probed.add(m.name)
-            text = f"it could not open the device {m.name}; if it needs that, run it at home and without checkpoints (mosrun -h)"
+            failure = f"it could not open the device {m.name} on {self._guest.row.where}"
+            text = f"{failure}; if it needs that, run it at home and without checkpoints (mosrun -h)"
             self.notify(Notice(kind="error", text=text, prints=True))
         comes = on and what in COMES_HOME
         first = comes and not self._is_coming
