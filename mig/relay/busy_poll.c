@@ -14,11 +14,12 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { AWAKE_NS = 200000, SOON = 16, LOOK_NS = 100000000, KNOWN_NS = 2000000000 };
+enum { AWAKE_NS = 200000, LOOK_NS = 100000000, KNOWN_NS = 2000000000 };
+enum { MIN_CREDIT = 4, MAX_CREDIT = 36, MISS_COST = 4 }; /* a script's requests come in bursts, with a longer gap at each exec */
 
 static int uptime = -1;
 static long carried; /* time of the last packet; 0 if another event has occurred since */
-static int soon;     /* packets in a row that came within AWAKE_NS after another */
+static int credit;   /* grows with each packet that comes within AWAKE_NS after another, and shrinks with any other */
 static struct {
 	long since;
 	double idle; /* idle time at the start of the measurement */
@@ -80,12 +81,12 @@ int busy_poll_wait(int epoll, struct epoll_event *events, int most, int timeout)
 		restart_sample(now_ns());
 	if (!timeout || !carried)
 		return epoll_wait(epoll, events, most, timeout);
-	if (soon >= SOON && cpu_to_spare(carried))
+	if (credit >= MIN_CREDIT && cpu_to_spare(carried))
 		while (!(n = epoll_wait(epoll, events, most, 0)) && now_ns() < until)
 			sched_yield();
 	if (!n)
 		n = epoll_wait(epoll, events, most, timeout);
-	soon = now_ns() < until ? soon + (soon < SOON) : 0;
+	credit = now_ns() < until ? credit + (credit < MAX_CREDIT) : credit > MISS_COST ? credit - MISS_COST : 0;
 	carried = 0;
 	return n;
 }

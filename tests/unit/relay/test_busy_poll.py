@@ -47,6 +47,11 @@ def test_never_for_packets_that_come_seldom(awake):
     assert not any(awake((5000, SLOW, 2)))
 
 
+def test_a_gap_between_bursts_does_not_end_it_but_several_do(awake):
+    _, _, _, burst, _, late = awake((500, NONE, 1), (20, QUICK, 1), (2, SLOW, 1), (1, QUICK, 1), (20, SLOW, 1), (1, QUICK, 1))
+    assert burst == 1 and late < 0.8
+
+
 def test_it_follows_the_load(awake):
     _, _, busy, _, idle = awake((1000, QUICK, 1), (2100, QUICK, 0), (5000, QUICK, 0), (200, QUICK, 1), (1000, QUICK, 1))
     assert (busy, idle) == (0, 1)
