@@ -10,6 +10,9 @@ from dataclasses import dataclass, field
 
 from mig.homefs.guest import READS, WRITES, Key
 
+_SLOTS = 256
+"""The relay keeps a handle's delegation under its number modulo this (``mig/relay/behind.c``), so a new one avoids those in use."""
+
 
 def close(fd: int, duplicated: bool) -> None:
     """Close ``fd``; the default for files that the coherence code does not track."""
@@ -88,6 +91,7 @@ class HandleTable:
         self.pin: Callable[[int], None] = lambda number: None
         """Opens the file or directory behind a handle that the host has made up (:mod:`mig.homefs.coherence.host_cache`)."""
         self._by_node: dict[int, dict[int, OpenFile]] = {}
+        self._slots: dict[int, int] = {}  # the newest handle in each of the relay's slots, while it is open
         self._next = 1
         self._lock = threading.Lock()
 
@@ -98,7 +102,9 @@ class HandleTable:
     def add(self, opened: OpenFile | OpenDirectory, marks: int = 0) -> int:
         """Return a new handle with the bits ``marks`` for ``opened``, which :meth:`release` closes."""
         with self._lock:
-            number = self._next | marks
+            while self._next % _SLOTS in self._slots and len(self._slots) <= _SLOTS // 2:
+                self._next += 1
+            number = self._slots[self._next % _SLOTS] = self._next | marks
             self._next += 1
         if isinstance(opened, OpenFile):
             self.put(number, opened)
@@ -151,6 +157,8 @@ class HandleTable:
     def release(self, number: int) -> OpenFile | OpenDirectory | None:
         """Close the handle ``number``, which drops its flock(2) lock, and return what it referred to."""
         with self._lock:
+            if self._slots.get(number % _SLOTS) == number:
+                del self._slots[number % _SLOTS]
             if (opened := self.files.pop(number, None)) is not None:
                 del (others := self._by_node[opened.node])[number]
                 if not others:

@@ -153,6 +153,7 @@ WANTS_NAMES = 1024  # of an OPENDIR, whose reply may then continue like one to R
 WANTS_FILES, HAS_FILES = 2048, 1 << 55  # of a LOOKUP or OPEN, whose reply then ends with further ones (mig/relay/file_readahead.c)
 WANTS_LINKED = 8192  # those may be for files with several links, and have the PID 1 then
 WANTS_REOPEN = 4096  # of an OPEN, whose reply may then be LEASED without being CACHEABLE (mig/relay/reopen.c)
+WANTS_IDLE = 1024  # likewise, instead of that (mig/relay/idle_handles.c)
 WANTS_WIDE_WINDOW = 512  # of a WRITE, whose DELEGATED reply may then be CACHEABLE (mig/relay/bulk_writes.c)
 SYNC = 4097
 """The opcode whose empty reply confirms all earlier requests of its connection."""

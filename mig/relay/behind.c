@@ -193,9 +193,11 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 		d = &handles[b->handle % HANDLES];
 		return d->handle == b->handle && d->node == in->nodeid && d->epoch == epoch && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 	case FUSE_RELEASE: case FUSE_RELEASEDIR:
+		if (in->opcode == FUSE_RELEASE && !(b->handle & LOCAL_HANDLE) && idle_handles_release(c->plain, in, message, b->handle))
+			return 1;
 		return (d = find(in->nodeid, b->handle)) && defer_close(c, in, d, message);
 	case FUSE_OPEN: case FUSE_OPENDIR:
-		return cancel_close(c, in, message);
+		return idle_handles_open(c->plain, in, message + sizeof *in) || cancel_close(c, in, message);
 	case FUSE_SETLK: case FUSE_SETLKW:
 		return locks_cover(in->nodeid, &b->lock) && defer(c, in, message, in->len);
 	}
@@ -265,7 +267,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 		fuse_add_flag(message, WANTS_NEIGHBOURS);
 	if (own_writes_request(in, message + sizeof *in, !home_is_busy(NULL)))
 		fuse_add_flag(message, WANTS_DELEGATION);
-	reopen_request(in, message, !home_is_busy(NULL));
+	int may_idle = !was_locked[in->nodeid % NODES] && idle_handles_request(in, message);
+	reopen_request(in, message, !may_idle && !home_is_busy(NULL));
 	requests = r;
 	if (in->opcode != FUSE_READ)
 		other_request_at = now_ms();
@@ -302,6 +305,9 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	locks_expire();
 	if (!fuse_only_reads(in.opcode, b.open.flags))
 		file_readahead_change(&in, message + sizeof in, b.handle);
+	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET;
+	if (is_forget || (in.nodeid && !fuse_only_reads(in.opcode, b.open.flags)))
+		idle_handles_revoke(in.nodeid); /* that of a BATCH_FORGET is 0 */
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		locks_contest(in.nodeid);
 	if (in.opcode == FUSE_RELEASE)
@@ -327,7 +333,8 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	if (!(n = cache_request(c, message, n)))
 		return 0;
 	attributes_forget(&in, b.handle, cache_invalidations(mount, in.nodeid));
-	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
+	idle_handles_expire(c);
+	int has_pins = n != in.len;
 	if (!has_pins && postpone(c, &in, &b, message))
 		return 0;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
@@ -404,6 +411,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
 		if ((r->opcode == FUSE_OPEN || r->opcode == FUSE_OPENDIR) && is_delegated)
 			reopen_reply(out.unique, message + sizeof out, n - sizeof out);
+		if (r->opcode == FUSE_OPEN)
+			idle_handles_reply(unique, is_delegated && out.unique == (unique | LEASED), message + sizeof out, n - sizeof out);
 		if (!locks_reply(unique, is_delegated) && is_delegated)
 			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);
 		free(r);
@@ -423,6 +432,12 @@ static int may_return_locks(const struct conn *c)
 	return locks_must_return() && !queue_is_due() && !home_is_busy(c);
 }
 
+/* Return the earlier of two times, of which 0 is never. */
+static long earlier(long a, long b)
+{
+	return !a || (b && b < a) ? b : a;
+}
+
 int behind_timeout(const struct conn *c)
 {
 	if (!behind_has(c) || behind_excludes(c))
@@ -430,10 +445,10 @@ int behind_timeout(const struct conn *c)
 	locks_expire();
 	if (queue_is_due() || may_return_locks(c))
 		return 0;
-	long until = queue_size() ? queue_due_at() : locks_held_until(), unused_at = file_readahead_due(epoch);
-	if (!until && !unused_at)
+	long until = earlier(queue_size() ? queue_due_at() : locks_held_until(), earlier(file_readahead_due(epoch), idle_handles_due()));
+	if (!until)
 		return -1;
-	long left = (!until || (unused_at && unused_at < until) ? unused_at : until) - now_ms();
+	long left = until - now_ms();
 	return left > 0 ? left : 0;
 }
 
@@ -442,6 +457,7 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 	if (behind_timeout(c))
 		return 0;
 	file_readahead_expire(c, epoch);
+	idle_handles_expire(c);
 	if (may_return_locks(c))
 		queue_append_header(c, RETURN_LOCKS, locks_return());
 	return queue_take(to, room);
@@ -449,6 +465,7 @@ size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
 
 void behind_notify(int fd)
 {
+	idle_handles_revoke(0); /* the guest has ended */
 	if (mount)
 		queue_notify(fd, has_locks);
 	else

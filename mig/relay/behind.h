@@ -88,6 +88,15 @@ void reopen_request(const struct fuse_in_header *in, unsigned char *message, int
 void reopen_reply(uint64_t marked_unique, const unsigned char *body, size_t size);          /* to a delegated OPEN */
 int reopen_answer(int device, const struct fuse_in_header *in, const unsigned char *body, uint64_t closed); /* with that handle, if possible */
 
+/* idle_handles.c */
+int idle_handles_request(const struct fuse_in_header *in, unsigned char *message); /* it goes to home; returns whether it asks for the mark */
+void idle_handles_reply(uint64_t unique, int is_granted, const unsigned char *body, size_t size); /* to any OPEN */
+int idle_handles_release(int device, const struct fuse_in_header *in, const unsigned char *message, uint64_t handle); /* 0: home must have it */
+int idle_handles_open(int device, const struct fuse_in_header *in, const unsigned char *body); /* answer with an idle handle, if possible */
+void idle_handles_revoke(uint64_t node);  /* 0: of all nodes */
+long idle_handles_due(void);              /* when one expires, as now_ms; 0: there is none */
+void idle_handles_expire(struct conn *c); /* queue the RELEASEs of the expired ones */
+
 /* sequential_reads.c */
 int sequential_reads_answer(struct conn *c, const struct fuse_in_header *in, const struct fuse_read_in *r, unsigned char *message); /* 0: home must */
 int sequential_reads_reply(const struct fuse_out_header *out, const unsigned char *body, size_t size); /* to any request; 1: it was a chunk */

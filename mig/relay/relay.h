@@ -175,7 +175,7 @@ void behind_start(void);                   /* enable write-behind for the owner'
 void behind_notify(int fd);                /* close fd when all writes and unlocks so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
 int behind_has(const struct conn *c);      /* whether it belongs to the mount that writes behind */
-int behind_delegates(uint64_t node, uint64_t handle); /* whether writes to it may be answered without home */
+int behind_delegates(uint64_t node, uint64_t handle); /* whether requests for it may be answered without home */
 int behind_is_changing(void);              /* whether home may be executing a request of that mount that changes something */
 int behind_is_idle(const struct conn *c);  /* whether it belongs to the mount, and no request of that waits for home */
 int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */

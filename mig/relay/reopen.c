@@ -4,7 +4,8 @@
  * still has the file open, and a repetition of the OPEN cancels both. Home marks the opens that allow this (LEASED without CACHEABLE;
  * mig/homefs/coherence/reopens.py). The right ends with the handle's delegation, and with any request for home that does not read.
  *
- * The same holds for a directory: rm -r opens each one to see whether it is empty, and again to read it.
+ * The same holds for a directory: rm -r opens each one to see whether it is empty, and again to read it. One that takes several reads
+ * is opened at home again, which may let the kernel cache its names (mig/homefs/coherence/readdir_cache.py).
  */
 #include "relay.h"
 #include "behind.h"
@@ -23,7 +24,11 @@ static struct {
 
 void reopen_request(const struct fuse_in_header *in, unsigned char *message, int is_alone)
 {
-	if (in->opcode == FUSE_READ || in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS)
+	struct fuse_read_in read = {0};
+	int lists = in->opcode == FUSE_READDIR || in->opcode == FUSE_READDIRPLUS;
+	if (lists && in->len >= sizeof *in + sizeof read)
+		memcpy(&read, message + sizeof *in, sizeof read);
+	if (in->opcode == FUSE_READ || (lists && !read.offset))
 		return;
 	last = (typeof(last)){0};
 	int opens = in->opcode == FUSE_OPEN || in->opcode == FUSE_OPENDIR;

@@ -101,7 +101,7 @@ class HostCacheLayer:
         self._opens: dict[int, _CachedOpen] = {}
         self._accessed: set[int] = set()  # regular files; a directory counts as one with missing names
         self._listings = ListingLayer(operations, changes, notify, lambda: policy.opens and not policy.sees_misses and not hides())
-        self._directories = ReaddirCacheLayer(operations.nodes, lambda: policy.opens and not policy.is_logged)
+        self._directories = ReaddirCacheLayer(operations.nodes, operations.handles, changes, lambda: policy.opens and not policy.is_logged)
         self._on_directory = on_directory
         self._released: dict[int, None] = {}
         self._lock = threading.Lock()

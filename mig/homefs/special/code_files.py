@@ -17,11 +17,15 @@ _MODULES = rb"pyc|pm|rb|[cm]?js|lua|tcl|class|elc|cmake|sty"
 _OF_LIBC = rb".*\.mo|(ld\.so|gconv-modules)\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)"
 _CODE = re.compile(rb".*\.(%b|%b|%b)|%b" % (_HEADERS, _LIBRARIES, _MODULES, _OF_LIBC))
 _WITHOUT_SUFFIX = {(b"c++", b"include"), (b"zoneinfo", b"share")}
+_IN_ETC = {b"passwd", b"group", b"nsswitch.conf", b"hosts", b"host.conf", b"resolv.conf", b"gai.conf", b"services", b"protocols"}
 
 
 def is_code(name: bytes, above: Iterable[bytes]) -> bool:
     """Return whether a regular file called ``name`` is code, or data that the C library loads into every process.
 
-    ``above`` has the names of its directories, the nearest first.  They identify the standard headers of C++, and the time zones.
+    ``above`` has the names of its directories, the nearest first.  They identify the standard headers of C++, the time zones, and the
+    databases of the name service.
     """
+    if name in _IN_ETC:
+        return next(iter(above), b"") == b"etc"
     return _CODE.fullmatch(name) is not None or (b"." not in name and not _WITHOUT_SUFFIX.isdisjoint(pairwise(islice(above, 4))))

@@ -1,4 +1,4 @@
-"""A host lists the directories of installed software without asking home, and still sees each change of them."""
+"""A host lists installed software and large unchanged directories from its cache, and still sees each change of them."""
 
 import os
 import time
@@ -8,6 +8,7 @@ import pytest
 from mig.homefs import protocol as p
 from tests.support.kernel.home_changes import SLOW_INVALIDATIONS
 from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.parametrize("relay_build", ["sanitized"], indirect=True)]
 
@@ -69,3 +70,39 @@ def test_a_listing_that_a_change_interrupts_has_each_other_name_once(guest):
     (guest.here / "usr/d/new").touch()
     assert guest.ask("sorted([first, *(e.name for e in entries if e.name != 'new')])") == names
     assert guest.ask("ls('usr/d')") == [*names, "new"]
+
+
+_OTHERS = [f"other{i}" for i in range(1000)]
+
+
+def cache_large(guest, directory):
+    """Make an ordinary directory with ``a``, ``b`` and many others, and list it until that needs no READDIR."""
+    (path := guest.here / directory).mkdir()
+    os.chown(path, 1000, 1000)
+    for name in ["a", "b", *_OTHERS]:
+        (path / name).touch()
+
+    def is_cached():
+        guest.home.requests()
+        guest.do(f"for _ in range(5): ls({directory!r})")
+        return not guest.home.requests().keys() & {p.READDIR, p.READDIRPLUS}
+
+    until(is_cached)
+
+
+@pytest.mark.parametrize("changer", ["home", "guest"])
+def test_a_large_directory_is_cached_until_it_changes(guest, changer):
+    for case, (change, expected) in _CHANGES.items():
+        cache_large(guest, d := case)
+        guest.do(f"fd = os.open({d!r}, os.O_DIRECTORY); ls(fd)")
+        (guest.home.run if changer == "home" else guest.do)(f"d = {d!r}; {change}")
+        assert guest.ask(f"ls(fd), ls({d!r}), ls({d!r})") == [sorted(expected + _OTHERS)] * 3, case
+
+
+def test_a_guest_that_uses_the_entries_gets_them_again(guest):
+    cache_large(guest, "d")
+    guest.do("def du(): return sum(e.stat().st_size for e in os.scandir('d'))\ndu(); du(); time.sleep(3.2)")
+    guest.home.requests()
+    assert guest.ask("du()") == 0
+    requests = guest.home.requests()
+    assert requests[p.READDIRPLUS] and requests[p.LOOKUP] < 100

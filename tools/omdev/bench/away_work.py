@@ -112,6 +112,8 @@ def kinds(size: Size) -> dict[str, str]:
         f"write {size.mib} MiB": f"dd if=/dev/zero of=written bs=1M count={size.mib} status=none; rm written",
         f"append to a log {size.files:,} times": f'rm -f steps; for i in $(seq {size.files}); do echo "step $i" >> steps; done',
         f"find among {10 * size.files:,} files": "find frames -name '*.tmp'",
+        f"{size.commits // 2} runs of a script": f"for i in $(seq {size.commits // 2}); do ./step.sh; done",
+        f"{size.commits // 2} globs among {size.files:,} files": f"for i in $(seq {size.commits // 2}); do echo samples/*$i.dat; done",
         f"du of {10 * size.files:,} files": "du -s frames",
     }
 
@@ -145,6 +147,9 @@ def _end_standby(hosts: tuple[str, ...] = ("n2",)) -> None:
 def _prepare_kinds(size: Size) -> None:
     Path("one.cc").write_text(_CXX)
     subprocess.run(["g++", "-g", "-c", "one.cc", "-o", "linked.o"], check=True)
+    Path("settings.sh").write_text("PATTERN=include\n")
+    Path("step.sh").write_text("#!/bin/sh\n. ./settings.sh\ngrep -c $PATTERN one.cc\n")
+    Path("step.sh").chmod(0o755)
     Path("src").mkdir()
     for i in range(size.sources):
         Path(f"src/f{i}.c").write_text(_C.replace("NAME", f"f{i}"))
