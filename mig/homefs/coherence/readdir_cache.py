@@ -40,6 +40,7 @@ class ReaddirCacheLayer:
         self._nodes, self._handles, self._changes, self._is_allowed = nodes, handles, changes, is_allowed
         self._read_at: dict[int, float] = {}  # by large directory, when home last listed it (monotonic)
         self._versions: dict[int, Version] = {}  # by node, as of its first open
+        self._used: set[int] = set()  # those of them that were opened or read since their last invalidation
 
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with the handlers of this layer."""
@@ -48,7 +49,11 @@ class ReaddirCacheLayer:
 
     def stale(self, number: int) -> list[bytes]:
         """Return the invalidations for a change of a directory's names or attributes."""
-        return [stale_file(number)] if number in self._versions else []
+        try:
+            self._used.remove(number)
+        except KeyError:
+            return []
+        return [stale_file(number)]
 
     def all_stale(self, but: Collection[int]) -> list[bytes]:
         """Return the invalidations for all directories ``but`` these."""
@@ -65,8 +70,14 @@ class ReaddirCacheLayer:
         node.handles += 1
         return OpenDirectory(fd, number, node.key)
 
+    def _note_use(self, number: int) -> None:
+        if number in self._versions:
+            self._used.add(number)
+
     def _readdir(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        self._note_use(r.node)
         reply = inner(r)
+        self._note_use(r.node)  # the reply may follow an invalidation that was sent meanwhile
         handle, offset, *_ = p.READ_IN.unpack_from(r.body)
         if not offset and len(self._handles.directory(handle).names) >= LARGE:
             if len(self._read_at) >= MAX_DIRECTORIES:
@@ -90,6 +101,7 @@ class ReaddirCacheLayer:
             return reply
         if before is not None and len(self._versions) < MAX_DIRECTORIES:
             self._versions.setdefault(node.id, before)
+        self._note_use(node.id)  # first, so that any later change revokes the reply
         if self._versions.get(node.id) != version(os.stat(node.fd)) or not self._is_allowed():
             return reply
         r.unique |= p.CACHEABLE * node.is_installed

@@ -104,5 +104,14 @@ def test_a_guest_that_uses_the_entries_gets_them_again(guest):
     guest.do("def du(): return sum(e.stat().st_size for e in os.scandir('d'))\ndu(); du(); time.sleep(3.2)")
     guest.home.requests()
     assert guest.ask("du()") == 0
-    requests = guest.home.requests()
-    assert requests[p.READDIRPLUS] and requests[p.LOOKUP] < 100
+    assert guest.home.requests()[p.READDIRPLUS]
+
+
+def test_only_the_first_of_the_guests_changes_invalidates_the_directory(guest):
+    cache_large(guest, "d")
+    guest.do("fd = os.open('d', os.O_DIRECTORY)\nfor n in range(100): os.close(os.open(f'd/new{n}', os.O_CREAT | os.O_WRONLY))")
+    assert guest.home.requests()[p.LOOKUP] < 30  # an invalidation revokes the relay's listing
+    for n in range(3):
+        (guest.here / f"d/late{n}").touch()
+        os.utime(guest.here / "d", (1, 1))
+        assert guest.ask("len(ls(fd))") == 1103 + n
