@@ -304,6 +304,14 @@ def test_a_forbidden_directory_is_cached_until_it_is_permitted(guest: Guest) -> 
         assert guest.ask("read('d/it.h')") == "old"
 
 
+def test_the_password_file_is_opened_without_a_request_until_it_changes(guest: Guest) -> None:
+    (guest.here / "etc").mkdir()
+    (passwd := guest.here / "etc" / "passwd").write_text("old")
+    guest.cache("etc/passwd", p.OPEN)
+    passwd.write_text("new")
+    assert guest.ask("read('etc/passwd')") == "new"
+
+
 def test_a_standard_header_without_a_suffix_is_code(guest: Guest) -> None:
     (guest.here / "include/c++").mkdir(parents=True)
     for name in ("include/vector", "include/c++/12/vector"):
