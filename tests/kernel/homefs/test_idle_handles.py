@@ -102,8 +102,8 @@ _HOMES_CHANGES = {
 }  # fmt: skip
 _OWN_CHANGES = {
     "write": ("with open('a', 'w') as f: f.write('new')", "new"), "append": ("with open('a', 'a') as f: f.write('er')", "older"),
-    "replace": ("os.rename('c', 'a')", "old"), "unlink": ("os.unlink('a')", "ENOENT"), "chmod": ("os.chmod('a', 0)", "EACCES"),
-    "truncate": ("os.truncate('a', 1)", "o"),
+    "replace": ("with open('c', 'w') as f: f.write('new')\nos.rename('c', 'a')", "new"), "unlink": ("os.unlink('a')", "ENOENT"),
+    "chmod": ("os.chmod('a', 0)", "EACCES"), "truncate": ("os.truncate('a', 1)", "o"),
     "ACL": ("os.setxattr('a', 'system.posix_acl_access', bytes.fromhex('02000000' + '%02x000000ffffffff' * 3 % (1, 4, 32)))", "EACCES"),
 }  # fmt: skip
 
