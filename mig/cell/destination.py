@@ -102,6 +102,8 @@ class DestinationKeeper(PreparingKeeper):
         self.settings.apply(self.guest.pids(), at_home=self.home.id == self.node.id, trusted=self.agreed.root_allowed)
         has_run = self.facts.uses != features.NOTHING.text
         self.tracers.cpus.begin(self.settings, self.guest.pids() if has_run else (), at_home=self.home.id == self.node.id)
+        if not has_run:
+            await self.tracers.cpus.before_start(self.guest.pid)
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})

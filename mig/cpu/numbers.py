@@ -8,30 +8,23 @@ from __future__ import annotations
 
 import os
 import re
-import struct
-from collections.abc import Callable, Iterable
 from functools import partial
 
+from mig.cpu import getcpu
 from mig.kernel import libc, procfs
+from mig.kernel.elf import Image
 
 ALL_CPUS = "MOSRUN_ALL_CPUS"
 """The environment variable by which a user declares that a program works with any CPU number."""
 
-_SYMBOLS = b"sched_getcpu\0", b"\0getcpu\0", b"__rseq_offset\0", b"__rseq_abi\0"
-_GETCPU_CALL = re.compile(rb"\xb8\x35\x01\x00\x00.{0,16}\x0f\x05", re.DOTALL)  # mov $SYS_getcpu, %eax; syscall
 _HARMLESS = re.compile(
     r"(libc|ld|libuv|libnode|libnuma|libhwloc)[.-].*|node"  # they only offer the call
-    r"|(libgpr|libgrpc|cygrpc|_?duckdb|libduckdb|libabsl_).*"  # they check the number, take its remainder, or print it
+    r"|(libgpr|libgrpc|cygrpc|_?duckdb|libduckdb|libabsl_|libjvm|libxgboost).*"  # they check the number, take its remainder, or print it
 )
 _JEMALLOC, _PER_CPU_ARENAS = re.compile(r"(libjemalloc|libarrow|_?polars).*"), b"percpu_arena:"
 """Files that make the call only for jemalloc's per-CPU arenas, and the option in ``MALLOC_CONF`` that enables those."""
-_HEADER, _SEGMENT, _TAG = struct.Struct("=4sB27xQ14xHH6x"), struct.Struct("=I12xQ16xQ8x"), struct.Struct("=qQ")
-_PT_LOAD, _PT_DYNAMIC = 1, 2
-_DT_NEEDED, _DT_STRTAB, _DT_STRSZ = 1, 5, 10
-_PAGE, _CHUNK, _OVERLAP, _MAX_DYNAMIC, _MAX_SEARCHED = 4096, 1 << 20, 32, 1 << 16, 256 << 20
-
-Read = Callable[[int, int], bytes]
-"""Returns the bytes at an address, or raises ``OSError``."""
+_MAX_PROGRAMS = 256
+_programs: dict[tuple[int, ...], bool] = {}  # by inode, size and times; a keeper serves one job after another
 
 
 def count() -> int:
@@ -39,64 +32,73 @@ def count() -> int:
     return int(re.findall(rb"\d+", procfs.read("/sys/devices/system/cpu/online"))[-1]) + 1
 
 
-def _search(read: Read, start: int, size: int, matches: Callable[[bytes], object]) -> bool:
-    end = start + min(size, _MAX_SEARCHED)
-    return any(matches(read(at, min(_CHUNK + _OVERLAP, end - at))) for at in range(start, end, _CHUNK))
+def is_harmless(path: str) -> bool:
+    """Return whether the file ``path`` is known to cope with any CPU number."""
+    return _HARMLESS.fullmatch(os.path.basename(path)) is not None
 
 
-def has_getcpu(read: Read, start: int, code: Iterable[tuple[int, int]]) -> bool:
-    """Return whether the ELF image at ``start`` imports a way to get the CPU number, or is statically linked and has one in its ``code``.
-
-    ``code`` gives the address and size of its executable mappings. Raises ``OSError`` if the image points to unmapped memory.
-    """
-    magic, bits, at, step, number = _HEADER.unpack(read(start, _HEADER.size))
-    if (magic, bits, step) != (b"\x7fELF", 2, _SEGMENT.size):
-        return False
-    segments = list(_SEGMENT.iter_unpack(read(start + at, step * number)))
-    bias = start - min((address for kind, address, _ in segments if kind == _PT_LOAD), default=0) // _PAGE * _PAGE
-    tags: dict[int, int] = {}
-    for address, size in [(address, size) for kind, address, size in segments if kind == _PT_DYNAMIC][:1]:
-        tags = dict(_TAG.iter_unpack(read(bias + address, min(size, _MAX_DYNAMIC) // _TAG.size * _TAG.size)))
-    if _DT_NEEDED not in tags and any(_search(read, address, size, _GETCPU_CALL.search) for address, size in code):
+def is_exempt(path: str, environment: list[bytes]) -> bool:
+    """Return whether the file ``path`` copes with any CPU number in a process with this environment."""
+    if is_harmless(path) or f"{ALL_CPUS}=1".encode() in environment:
         return True
-    names = tags.get(_DT_STRTAB, 0)
-    names += bias if names < start else 0  # glibc relocates this entry, and musl does not
-    return _search(read, names, tags.get(_DT_STRSZ, 0), lambda text: any(symbol in text for symbol in _SYMBOLS))
+    return _JEMALLOC.fullmatch(os.path.basename(path)) is not None and not any(_PER_CPU_ARENAS in entry for entry in environment)
+
+
+def environment_of(pid: int) -> list[bytes]:
+    """Return the environment with which the process's program was executed."""
+    return procfs.read(f"/proc/{procfs.live_thread(pid)}/environ").split(b"\0")
 
 
 class Scanner:
-    """Finds the files of processes that ask for CPU numbers. It reads their memory, where the dynamic linker has just been."""
+    """Finds the files of processes that ask for CPU numbers. It blocks, and raises ``ProcessLookupError`` or ``FileNotFoundError``."""
 
     def __init__(self) -> None:
-        self._files: dict[tuple[str, int, str], bool] = {}
+        self.known: set[int] = set()
+        """The inode numbers of such files."""
+        self._searched: set[tuple[str, int, str]] = set()
 
-    def find(self, pid: int) -> str:
-        """Return the path of such a file in the process, or "". Blocks, and raises ``ProcessLookupError`` or ``FileNotFoundError``."""
-        environment = b"\0" + procfs.read(f"/proc/{procfs.live_thread(pid)}/environ")
-        if f"\0{ALL_CPUS}=1\0".encode() in environment:
-            return ""
-        files: dict[tuple[str, int, str], list[procfs.Mapping]] = {}
-        for m in procfs.maps(pid):
-            if m.ino:
-                files.setdefault((m.dev, m.ino, m.path), []).append(m)
-        for key, mappings in files.items():
-            if _HARMLESS.fullmatch(name := os.path.basename(key[2])) or (_JEMALLOC.fullmatch(name) and _PER_CPU_ARENAS not in environment):
+    def find(self, pid: int, *, searches: bool) -> str:
+        """Return the path of such a file in the process, or "". With ``searches``, read those that are not known from its memory."""
+        environment = environment_of(pid)
+        for key, mappings in _files(pid).items():
+            if is_exempt(key[2], environment):
                 continue
-            if (asks := self._files.get(key)) is None:
-                asks = _asks(pid, mappings)
-                if asks or "w" in mappings[-1].perms:  # else it may not be loaded completely
-                    self._files[key] = asks
-            if asks:
+            if searches and key[1] not in self.known and key not in self._searched:
+                if _asks(pid, mappings):
+                    self.known.add(key[1])
+                elif "w" in mappings[-1].perms:  # else it may not be loaded completely
+                    self._searched.add(key)
+            if key[1] in self.known:
                 return key[2]
         return ""
 
+    def find_at_exec(self, pid: int) -> str:
+        """Like :meth:`find`, for a process that has only its program yet."""
+        st = os.stat(f"/proc/{pid}/exe")
+        if (asks := _programs.get(key := (st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns))) is None:
+            if len(_programs) >= _MAX_PROGRAMS:
+                _programs.clear()
+            asks = _programs[key] = any(_asks(pid, mappings) for (_, ino, _), mappings in _files(pid).items() if ino == st.st_ino)
+        if asks:
+            self.known.add(st.st_ino)
+        return self.find(pid, searches=False)
+
+
+def _files(pid: int) -> dict[tuple[str, int, str], list[procfs.Mapping]]:
+    """Return the mappings of each file with code, by device, inode and path."""
+    files: dict[tuple[str, int, str], list[procfs.Mapping]] = {}
+    for m in procfs.maps(pid):
+        if m.ino:
+            files.setdefault((m.dev, m.ino, m.path), []).append(m)
+    return {key: mappings for key, mappings in files.items() if any("x" in m.perms for m in mappings)}
+
 
 def _asks(pid: int, mappings: list[procfs.Mapping]) -> bool:
-    """Apply :func:`has_getcpu` to the file with these mappings."""
-    code = [(m.start, m.size) for m in mappings if m.perms[:3:2] == "rx"]
-    heads = [m.start for m in mappings if code and not m.offset and m.start <= code[0][0]]  # it may also be mapped as data
+    """Return whether the file with these mappings asks for CPU numbers."""
+    code = next(m.start for m in mappings if "x" in m.perms)
+    heads = [m.start for m in mappings if not m.offset and m.start <= code]  # it may also be mapped as data
     try:
-        return bool(heads) and has_getcpu(partial(libc.process_vm_readv, pid), _first_head(mappings, heads[-1]), code)
+        return bool(heads) and getcpu.is_used_by(Image.in_memory(partial(libc.process_vm_readv, pid), _first_head(mappings, heads[-1])))
     except (ProcessLookupError, PermissionError):
         raise
     except (OSError, OverflowError):  # it is being unloaded, or its file is damaged

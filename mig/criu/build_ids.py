@@ -10,15 +10,11 @@ import contextlib
 import struct
 from collections.abc import Iterable, Iterator
 
-from mig.kernel import procfs
+from mig.kernel import elf, procfs
 from mig.kernel.libc import process_vm_readv
 
-_PAGE = 4096
-"""Number of bytes read from the start of a file, where linkers put the headers and notes."""
-_PT_NOTE, _NT_GNU_BUILD_ID = 4, 3
+_NT_GNU_BUILD_ID = 3
 _LONGEST = 512
-_CLASSES = {1: ("<28xI10xHH", "<IIIII", 1, 4), 2: ("<32xQ14xHH", "<IIQQQQ", 2, 5)}
-"""By ELF class (32 or 64 bits): the struct formats of the file header and a program header, and the indexes of p_offset and p_filesz."""
 
 
 class BuildIds:
@@ -46,22 +42,13 @@ def _heads(places: Iterable[tuple[int, int]]) -> Iterator[bytes]:
     """Yield the page at each of these PIDs and addresses."""
     for pid, start in places:
         with contextlib.suppress(OSError):  # it was unmapped, or its file is shorter than it was
-            yield process_vm_readv(pid, start, _PAGE)
+            yield process_vm_readv(pid, start, elf.PAGE)
 
 
 def parse(head: bytes) -> list[int]:
     """Return the build ID, as 32-bit words, from the first bytes of an ELF file. Empty if there is none."""
-    if head[:4] != b"\x7fELF" or (layout := _CLASSES.get(head[4] if len(head) > 4 else 0)) is None or len(head) < 64:
-        return []
-    header, program, offset, size = layout
-    at, step, count = struct.unpack_from(header, head)
-    for i in range(count):
-        if at + i * step + struct.calcsize(program) > len(head):
-            return []
-        p = struct.unpack_from(program, head, at + i * step)
-        if p[0] == _PT_NOTE and (found := _build_id(head[p[offset] : p[offset] + p[size]])):
-            return found
-    return []
+    notes = (head[s.offset : s.offset + s.size] for s in elf.segments(head) if s.kind == elf.PT_NOTE)
+    return next(filter(None, map(_build_id, notes)), [])
 
 
 def _build_id(notes: bytes) -> list[int]:

@@ -1,23 +1,9 @@
-"""Requests whose meaning depends on the calling thread, which only the guest's keeper can inspect.
-
-A guest's root is one file system, so it cannot tell home's mount points by ``st_dev``.  A program that was told to stay on one file
-system would cross them; :class:`MountPointLayer` fails that with EXDEV.
-"""
+"""Requests whose meaning depends on the calling thread, which only the guest's keeper can inspect."""
 
 from __future__ import annotations
 
-import errno
-import logging
-import os
 from collections.abc import Callable
 from typing import Protocol
-
-from mig.homefs import protocol as p
-from mig.homefs.access_log import Table
-from mig.homefs.nodes import NodeTable
-from mig.homefs.operations import Deferred, Operations, Request
-
-log = logging.getLogger(__name__)
 
 AT_POSITION, AT_OFFSET, MUST_NOT_ENTER = "position", "offset", "border"
 """Queries about a thread: is it in a call that uses the file position; in one with an explicit offset; must it stay out of this
@@ -61,8 +47,8 @@ REPORT_BURST, REPORT_INTERVAL_S = 8, 1.0
 """For each thread and file, home reports at least this many such writes in a row, and then one per interval."""
 READS_PID = "pid"
 """Not a query: the thread opens a PID file that names process ``name``."""
-COUNTS_CPUS = "cpus"
-"""Not a query: the thread is about to learn that there are ``name`` CPUs, which is fewer than its host has."""
+OPENS_GETCPU = "getcpu"
+"""Not a query: the thread opens the program or library ``name``, which asks for CPU numbers, and its host has more CPUs than home."""
 LINKS_TO_PROC = "proc"
 """Not a query: the thread reads or follows a symbolic link into /proc/``name``, or with 0 to /proc itself."""
 LINKS_TO_ROOT = "root link"
@@ -73,8 +59,8 @@ RENAMED = "renamed"
 """Not a query: home has moved a directory to the path ``name``. Until the host looks that up, ``..`` and getcwd(2) follow the old one."""
 HAS_CLOSED, UNLOCK_CLOSED = "closed", "unlock"
 """The agent's query whether the guest has closed the shared file with the index ``ino``. The second also releases that file's locks."""
-WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC, COUNTS_CPUS)
-WITH_PATH = (RENAMED, USES_PATH)
+WITH_NUMBER = (IS_TOO_LONG, STALE_END, OVERWROTE_END, READS_PID, LINKS_TO_PROC)
+WITH_PATH = (RENAMED, USES_PATH, OPENS_GETCPU)
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
     OPENS_DEVICE: "it opens the device {}, which works only at home",
@@ -106,50 +92,3 @@ def check_stale_mapping(ask: AskCaller, warn: Callable[[str], None], ino: int, p
             warn(f"{what}; through a mapping of that file, one of them may have read old data; check their results")
 
     ask(MAY_MAP, 0, ino, answered)
-
-
-class MountPointLayer:
-    """The layer of a mount's dispatch table that keeps one-file-system programs (``find -xdev``) out of home's mount points."""
-
-    def __init__(self, operations: Operations, ask: AskCaller, is_guest: Callable[[int], bool]) -> None:
-        """``is_guest``: whether a request with this uid may be the guest's own, not CRIU's."""
-        self._o, self._ask, self._is_guest = operations, ask, is_guest
-
-    def wrap(self, table: Table) -> Table:
-        """Return ``table`` with an OPENDIR handler that checks for mount points."""
-        inner = table[p.OPENDIR]
-
-        def opendir(r: Request) -> bytes | int | Deferred:
-            reply = inner(r)
-            if self._o.keeper_answers and self._is_guest(r.uid) and isinstance(reply, bytes) and _is_mount_point(self._o.nodes, r.node):
-                return self._checked(r.node, r.pid, reply)
-            return reply
-
-        return table | {p.OPENDIR: opendir}
-
-    def _checked(self, number: int, tid: int, opened: bytes) -> Deferred:
-        node, refused = self._o.nodes.get(number), False
-
-        def begin(answer: Callable[[], None]) -> None:
-            def heard(must_not: bool) -> None:
-                nonlocal refused
-                refused = must_not
-                self._o.in_order(answer)
-
-            self._ask(MUST_NOT_ENTER, tid, node.number, heard)
-
-        def reply() -> bytes:
-            if not refused:
-                return opened
-            log.warning("a program that stays on one file system was kept out of the mount point %s", os.fsdecode(node.name))
-            if self._o.handles.release(p.OPEN_OUT.unpack(opened)[0]) is not None:
-                node.handles -= 1
-            raise OSError(errno.EXDEV, "another file system")
-
-        return Deferred(begin, reply)
-
-
-def _is_mount_point(nodes: NodeTable, number: int) -> bool:
-    node = nodes.get(number)
-    above = nodes.by_id.get(node.parent)
-    return above is not None and above.key[0] != node.key[0]

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from mig.homefs import birth_times, parking, threads
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
-from mig.homefs.callers import CONNECTS, USES_LOCKS, AskCaller, MountPointLayer
+from mig.homefs.callers import CONNECTS, USES_LOCKS, AskCaller
 from mig.homefs.coherence import fresh_paths, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
@@ -50,11 +50,11 @@ from mig.homefs.operations import Operations
 from mig.homefs.request import Request
 from mig.homefs.special import broken_links
 from mig.homefs.special.appends import AppendLayer
-from mig.homefs.special.cpu_counts import CpuCountLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.mount_flags import MountFlagLayer
+from mig.homefs.special.mount_points import MountPointLayer
 from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.pid_files import PidFileLayer
@@ -140,7 +140,7 @@ class Mount:
         self.proxies = SocketProxies(server.services, server.offer, partial(server.ask_caller, CONNECTS))
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
-            self.in_order, self.proxies, server.database_origins, warn,
+            self.in_order, self.proxies, server.database_origins, warn, server.ask_caller,
         )  # fmt: skip
         self.expiry = Expiry(self.name, self.operations, self.invalidator)
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
@@ -155,7 +155,6 @@ class Mount:
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup, self._mount_flags)
         self._appends, self._pid_files = AppendLayer(self.operations, server.ask_caller), PidFileLayer(self.operations, server.ask_caller)
         self._proc_links = ProcLinkLayer(self.operations, server.ask_caller)
-        self._cpu_counts = CpuCountLayer(self.operations, server.ask_caller)
         self._fresh_paths = fresh_paths.FreshPathLayer(self.operations, server.ask_caller, self._are_invalidated, self.restart_lookup)
         self._unhashed = UnhashedDirLayer(self.nodes, self.renames, self.in_order)
         self._watches = WatchLayer(self.nodes, self.handles)
@@ -234,7 +233,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         innermost_first: list[Layer | None] = [
-            self._copies, self._positions, self._borders, self._home_only, self._cpu_counts, self._proc_links, self._pid_files,
+            self._copies, self._positions, self._borders, self._home_only, self._proc_links, self._pid_files,
             self._appends, self._truncation, self._o_path, self._watches, self._host_cache, self._open_names, self._mount_flags,
             self._write_behind, self._parts, self._access_layer if self._access_log.on else None, self._own_writes, self._reopens,
             self._prefetch, self._readahead, self._fresh_paths, self._unhashed,

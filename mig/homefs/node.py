@@ -72,6 +72,7 @@ class Node:
     has_links: bool = False  # the guest has found it under several names: mig.homefs.special.broken_links
     is_code: bool = False  # mig.homefs.special.code_files
     is_privileged: bool = False  # its last open was an exec that lost privileges: mig.homefs.special.privileged_programs
+    has_getcpu: bool = False  # each open of it must reach the keeper: mig.homefs.special.getcpu_files
     socket: bool = False
     virtual: bool = False  # below /sys, or synthetic
     asked: int = 0  # counts GETATTR replies before reads while the file was shared

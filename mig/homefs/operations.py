@@ -17,6 +17,7 @@ from functools import cache, partial
 from mig.homefs import directories, headroom, ioctls, threads
 from mig.homefs import protocol as p
 from mig.homefs.arrival import Arrival
+from mig.homefs.callers import AskCaller
 from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.mappings import SharedMappings
@@ -30,6 +31,7 @@ from mig.homefs.request import Deferred, InOrder, Request
 from mig.homefs.special import privileged_programs
 from mig.homefs.special.busy_programs import after_writers
 from mig.homefs.special.databases import Databases, Origins
+from mig.homefs.special.getcpu_files import GetcpuFiles
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import inotify, openers, procfs, syscalls
@@ -63,6 +65,7 @@ class Operations(NameOperations):
         offered: SocketProxies,
         origins: Origins,
         warn: Callable[[str], None],
+        ask: AskCaller,
     ) -> None:
         super().__init__(nodes, synthetic, in_order, offered, warn)
         self.handles, self.locks, self._mapped = handles, locks, mapped
@@ -70,6 +73,7 @@ class Operations(NameOperations):
         self._ahead: dict[int, Version | None] = {}
         self.arrival = Arrival()
         self.databases = Databases(origins, self.arrival, warn)
+        self._getcpu_files = GetcpuFiles(self.arrival, ask, in_order)
         self._has_warned, self._warn_once = False, cache(warn)
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
@@ -260,6 +264,7 @@ class Operations(NameOperations):
         node.version = settled(now) if standing is CacheMode.UNKNOWN and node.has_timestamps else None
         self.nodes.recheck_pages(node, now)
         node.is_privileged = bool(flags & p.FMODE_EXEC) and privileged_programs.check(fd, r.uid, self._warn_once)
+        held: bytes | Deferred = reply
         if flags & p.FMODE_EXEC and node.executed != now and self._sharing.may_have_writer(node.key):
 
             def invalidate(then: Callable[[], None]) -> None:
@@ -267,10 +272,10 @@ class Operations(NameOperations):
                 self._invalidate(node.key, then)
 
             release = partial(self._release, node.id, p.OPEN_OUT.unpack(reply)[0])
-            return after_writers(self._sharing, node.key, reply, invalidate=invalidate, release=release)
-        if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
-            return reply
-        return Deferred(partial(self._invalidate, node.key), reply)
+            held = after_writers(self._sharing, node.key, reply, invalidate=invalidate, release=release)
+        elif not is_known or (standing is CacheMode.SHARED and self._is_cached(node.key)):
+            held = Deferred(partial(self._invalidate, node.key), reply)
+        return held if mode & os.O_ACCMODE else self._getcpu_files.hold(r, node, fd, held)
 
     def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int, size: int = 0) -> bytes:
         node.handles += 1

@@ -57,7 +57,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
     * ``appended``, ``overwrote``: its write went to the host's end of the file, which is not home's. May the host split it?
     * ``pid``: no question; it opens a PID file.
-    * ``cpus``: no question; it is about to learn that there are ``size`` CPUs.
+    * ``getcpu``: no question; it opens ``path``, which asks for CPU numbers, and home has only ``size`` CPUs.
     * ``output``: no question; the keeper first sends all that the guest has written to its pipes.
     * ``runs``: is it executing a file, or testing whether it may?
     * ``uses path``: is ``path`` the file that it links, or that of the descriptor by which it changes attributes?

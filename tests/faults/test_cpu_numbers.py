@@ -42,7 +42,10 @@ def check_sum(home: Servant) -> None:
     assert found == total
 
 
-@pytest.mark.parametrize(("options", "launcher"), [("-pie", []), ("-pie", ON_N2), ("-no-pie", []), ("-static", []), ("-static-pie", ON_N2)])
+@pytest.mark.parametrize(
+    ("options", "launcher"),
+    [("-pie", []), ("-pie", ON_N2), ("-no-pie", []), ("-static", []), ("-static-pie", ON_N2), ("-DBY_SYSCALL", []), ("-DBY_RDTSCP", ON_N2)],
+)
 def test_it_stays_on_the_cpus_that_it_has_counted(own_lab: Labs, options: str, launcher: list[str]) -> None:
     with servant(lab := pool(own_lab, "n1", options)) as home:
         pid = start(home, *launcher, PROGRAM)
@@ -84,20 +87,33 @@ def test_other_programs_use_all_cpus(own_lab: Labs, env: dict[str, str]) -> None
         assert (s.end(), s.last_words()) == (0, "")
 
 
-def test_a_library_that_is_loaded_later_is_found_when_it_counts(own_lab: Labs) -> None:
-    with servant(pool(own_lab, "n1"), wrapper=ON_N2) as s:
-        assert s.ask(MASK) == ALL
-        s.do(f"import ctypes; ctypes.CDLL({LIBRARY!r}); os.listdir('/sys/devices/system/cpu')")
-        assert s.ask(MASK) == [0]
-        assert (s.end(), s.last_words()) == (0, "")
+def test_a_program_that_is_told_the_count_stays_on_those_cpus(own_lab: Labs) -> None:
+    lab = pool(own_lab, "n1")
+    lab.run("n1", f"install -m 711 {PROGRAM} {PROGRAM}.unreadable", check=True)
+    commands = [PROGRAM, f"--anywhere {PROGRAM}", f"sh -c '{PROGRAM}; true'", f"env {PROGRAM}.unreadable"]
+    for command in commands * 2:  # the later ones find the host's caches filled
+        r = lab.run("n1", f"echo | CPUS=1 mosrun -N n2 {command}", 1000, check=True)
+        assert (r.stdout.split(), r.stderr) == (["12000000"] * 2, ""), command
 
 
-@pytest.mark.parametrize(
-    "steps", ["os.cpu_count(); load()", f"load(); os.cpu_count(); os.sched_setaffinity(0, {ALL})"], ids=["loaded late", "unbound"]
-)
-def test_a_process_that_could_use_further_cpus_gets_a_warning(own_lab: Labs, steps: str) -> None:
+def test_a_library_that_is_loaded_after_the_count_never_sees_further_cpus(own_lab: Labs) -> None:
+    lab = pool(own_lab, "n1")
+    script = f"import ctypes, os; os.cpu_count(); print({MASK}); ctypes.CDLL('{LIBRARY}'); print({MASK})"
+    for _ in range(3):
+        r = lab.run("n1", [*ON_N2, "sh", "-c", 'for i in 1 2 3 4; do python3 -Sc "$0"; done', script], 1000, check=True)
+        assert (r.stdout, r.stderr) == (f"{ALL}\n[0]\n" * 4, "")
+
+
+def test_a_process_that_only_reads_such_a_file_or_is_declared_is_not_confined(own_lab: Labs) -> None:
     with servant(lab := pool(own_lab, "n1"), wrapper=ON_N2) as s:
-        s.do(f"import ctypes; load = lambda: ctypes.CDLL({LIBRARY!r}); {steps}")
+        assert s.ask(f"len(open({LIBRARY!r}, 'rb').read()) and {MASK}") == ALL
+        s.do(f"subprocess.run(['env', 'MOSRUN_ALL_CPUS=1', {PROGRAM!r}], input=b'', stdout=-3)")
+        assert (s.end(), s.last_words()) == (0, "") and not lab.events("n1", kind="limits")
+
+
+def test_a_process_that_binds_itself_to_further_cpus_gets_a_warning(own_lab: Labs) -> None:
+    with servant(lab := pool(own_lab, "n1"), wrapper=ON_N2) as s:
+        s.do(f"import ctypes; ctypes.CDLL({LIBRARY!r}); os.sched_setaffinity(0, {ALL})")
         lab.wait_for(lambda: s.ask(MASK) == [0], "it is confined")
         assert s.end() == 0 and f"{LIBRARY} asks for the number of its CPU, and on n2 may have got one beyond the 1" in s.last_words()
 
@@ -107,5 +123,5 @@ def test_jemalloc_is_exempt_only_without_arenas_for_each_cpu(own_lab: Labs, opti
     lab = pool(own_lab, "n1")
     lab.run("n1", ["cp", LIBRARY, renamed := "/var/tmp/libjemalloc.so.2"], check=True)
     with servant(lab, env={"MALLOC_CONF": options}, wrapper=ON_N2) as s:
-        s.do(f"import ctypes; ctypes.CDLL({renamed!r}); os.cpu_count()")
+        s.do(f"import ctypes; ctypes.CDLL({renamed!r})")
         assert s.ask(MASK) == mask

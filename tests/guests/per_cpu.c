@@ -2,12 +2,18 @@
  *
  * It prints an empty line, and then for each line of input the sum and the true total. With the argument "pinned" it starts one thread
  * for each CPU, which is bound to it and counts without atomic instructions, or not at all once it has lost that binding.
+ * CPUS in its environment replaces its own count. The BY_ macros choose how it asks for its CPU.
  */
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <pthread.h>
 #include <sched.h>
 #include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
 #include <sys/sysinfo.h>
+#include <unistd.h>
+#include <x86intrin.h>
 
 enum { THREADS = 4, ROUNDS = 3000000 };
 
@@ -15,7 +21,28 @@ static volatile long slots[CPU_SETSIZE];
 static pthread_barrier_t barrier;
 static int is_pinned;
 
-int current_cpu(void) { return sched_getcpu(); }
+int current_cpu(void)
+{
+	unsigned cpu = 0;
+#if defined BY_SYSCALL
+	syscall(SYS_getcpu, &cpu, NULL, NULL);
+#elif defined BY_INSTRUCTION
+	long result;
+	__asm__ volatile("syscall" : "=a"(result) : "0"(SYS_getcpu), "D"(&cpu), "S"(0), "d"(0) : "rcx", "r11", "memory");
+#elif defined BY_DLSYM
+	cpu = ((int (*)(void))dlsym(RTLD_DEFAULT, "sched_getcpu"))();
+#elif defined BY_VDSO
+	((int (*)(unsigned *, void *, void *))dlsym(dlopen("linux-vdso.so.1", RTLD_NOW), "__vdso_getcpu"))(&cpu, NULL, NULL);
+#elif defined BY_RDPID
+	cpu = _rdpid_u32() & 0xfff;
+#elif defined BY_RDTSCP
+	__rdtscp(&cpu);
+	cpu &= 0xfff;
+#else
+	cpu = sched_getcpu();
+#endif
+	return cpu;
+}
 
 static void *count(void *number)
 {
@@ -38,7 +65,7 @@ static void *count(void *number)
 
 int main(int argc, char **argv)
 {
-	long cpus = get_nprocs(), threads = (is_pinned = argc > 1) ? cpus : THREADS;
+	long cpus = getenv("CPUS") ? atoi(getenv("CPUS")) : get_nprocs(), threads = (is_pinned = argc > 1) ? cpus : THREADS;
 	pthread_t thread;
 	pthread_barrier_init(&barrier, NULL, threads + 1);
 	for (long i = 0; i < threads; i++)

@@ -20,8 +20,9 @@ from mig.agent.move.order import MoveOrder
 from mig.agent.resources.directory_locks import find_conflict
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
+from mig.cpu import numbers
 from mig.errors import MigError
-from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, OPENS_DEVICE, PROBES_DEVICE, USES_LOCKS, WITH_NUMBER, WITH_PATH
+from mig.homefs.callers import COMES_HOME, LOCKED_DIRECTORY, OPENS_DEVICE, OPENS_GETCPU, PROBES_DEVICE, USES_LOCKS, WITH_NUMBER, WITH_PATH
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
@@ -152,7 +153,8 @@ class ConflictResolver:
         stays = m.what == OPENS_DEVICE and (self._guest.forgoes_devices or self._is_checkpointed())
         on, what = False, PROBES_DEVICE if stays else m.what
         if self._can_ask:
-            size, path = int(m.name) if m.what in WITH_NUMBER else 0, m.name if m.what in WITH_PATH else None
+            size = int(m.name) if m.what in WITH_NUMBER else numbers.count() if m.what == OPENS_GETCPU else 0
+            path = m.name if m.what in WITH_PATH else None
             on = await self._ask_patiently(Caller(id=next(self._numbers), what=what, tid=m.tid, ino=m.ino, size=size, path=path))
         if on and what == PROBES_DEVICE and m.name not in self._probed:
             self._probed.add(m.name)

@@ -20,7 +20,6 @@ from mig.homefs.callers import (
     BY_NAME,
     CLOSED_PIPE,
     CONNECTS,
-    COUNTS_CPUS,
     CREATES,
     EXECUTES,
     IS_TOO_LONG,
@@ -31,6 +30,7 @@ from mig.homefs.callers import (
     MODIFIES,
     MUST_NOT_ENTER,
     OPENS_DEVICE,
+    OPENS_GETCPU,
     OPENS_PIPE,
     OVERWROTE_END,
     PROBES_DEVICE,
@@ -128,8 +128,8 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
         tracers.add_root_link()
     if (pid := procfs.status(m.tid).tgid) not in guest.pids():  # we write warnings through the guest's descriptors
         return pid == os.getpid() and m.what == AT_POSITION and _uses_position(await _call(m.tid), m.tid, m.ino)
-    if m.what == COUNTS_CPUS:
-        await tracers.cpus.before_count(pid, m.size)
+    if m.what == OPENS_GETCPU:
+        await tracers.cpus.before_open(pid, await _call(m.tid), m.ino, m.path or "", m.size)
         return False
     if m.what == MUST_NOT_ENTER:
         return await asyncio.to_thread(_must_not_enter, m.tid, m.ino)

@@ -1,8 +1,8 @@
 """Keep the processes that ask for CPU numbers (:mod:`mig.cpu.numbers`) on the CPUs that they have counted.
 
-A process that arrives may have counted those of any node on which its job has run. One that starts here counts home's, because ``/sys``
-is home's; the file server holds that read until we have examined the process. All arriving processes are confined at first, so that
-the examination does not prolong the pause.
+A process that arrives may have counted those of any node on which its job has run. All arriving processes are confined at first, so that
+their examination does not prolong the pause. One that starts here counts home's, because ``/sys`` is home's; the file server holds the
+open of a file with such code until we have confined the process (:mod:`mig.homefs.special.getcpu_files`).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 from collections.abc import Callable, Iterable
 
 from mig import losses
@@ -21,6 +22,9 @@ from mig.messages.home import Notice
 
 _REVIEW_S = 1.0
 _EXITED = ProcessLookupError, FileNotFoundError
+_ENVIRONMENT_AT = {59: 2, 322: 3}  # execve and execveat: which argument has it
+_MAX_STRINGS, _MAX_LENGTH = 4096, 1024
+_LOADER = re.compile(r".*/ld[-.][^/]*")
 
 
 class CpuConfinement:
@@ -29,7 +33,9 @@ class CpuConfinement:
     def __init__(self, node: str) -> None:
         self._node, self._scanner = node, numbers.Scanner()
         self._settings = Settings()
-        self._limits: dict[bytes, int] = {}  # the CPU count that a process may have read, by the auxv of its exec
+        self._limits: dict[bytes, int] = {}  # the CPU count that a process may have read, by the auxv of its exec, if it has arrived
+        self._homes: int | None = None  # the count for all other processes, if it is less than ours and any of them needs it
+        self._loading: dict[int, bytes] = {}  # by process: its auxv when it opened such a file, which it may not have mapped yet
         self._unpinned: set[int] = set()  # processes with a thread whose own CPU is missing here
         self._original: dict[int, tuple[set[int], set[int]]] = {}  # by thread: the mask that it got at the arrival, and the one before
         self._replaced: dict[frozenset[int], set[int]] = {}  # by imposed mask: the one before, for threads that have inherited it
@@ -63,13 +69,33 @@ class CpuConfinement:
             self._replaced[frozenset(allowed)] = mask
         return allowed
 
-    async def before_count(self, pid: int, homes: int) -> None:
-        """Examine a process that is about to learn that there are ``homes`` CPUs."""
+    async def before_start(self, pid: int) -> None:
+        """Examine the program of a job that has not run yet. Home has opened it when it could not ask us."""
+        if 0 < (limit := self._settings.fewest_cpus) < numbers.count():
+            with contextlib.suppress(*_EXITED):
+                if path := await asyncio.to_thread(self._scanner.find_at_exec, pid):
+                    self._homes = limit
+                    self._confine(pid, path, limit, is_timely=True)
+                    self._is_needed.set()
+
+    async def before_open(self, pid: int, call: procfs.Syscall, ino: int, path: str, homes: int) -> None:
+        """Confine a process if its ``call`` is about to load the file ``ino``, which asks for CPU numbers. Home has ``homes`` CPUs."""
         async with self._lock:
-            auxv = _auxv(pid)
-            self._limits[auxv] = min(homes, self._limits.get(auxv, homes))
-            await asyncio.to_thread(self._review, pid, is_timely=True)
-        self._is_needed.set()
+            self._homes = homes
+            self._scanner.known.add(ino)
+            self._is_needed.set()
+            await asyncio.to_thread(self._confine_loader, pid, call, path, homes)
+
+    def _confine_loader(self, pid: int, call: procfs.Syscall, path: str, homes: int) -> None:
+        if call.nr in _ENVIRONMENT_AT:
+            environment = _read_strings(pid, call.args[_ENVIRONMENT_AT[call.nr]])
+        elif any(m.start <= call.pc < m.end and _LOADER.fullmatch(m.path) for m in procfs.maps(pid)):
+            environment = numbers.environment_of(pid)
+        else:  # it copies or links the file
+            return
+        if not numbers.is_exempt(path, environment):
+            auxv = self._loading[pid] = _auxv(pid)
+            self._confine(pid, path, homes if call.nr in _ENVIRONMENT_AT else min(homes, self._limits.get(auxv, homes)), is_timely=True)
 
     async def run(self, pids: Callable[[], list[int]]) -> None:
         """Release the processes that ask for no CPU numbers, and find those that begin to. Runs until cancelled."""
@@ -78,21 +104,24 @@ class CpuConfinement:
             for pid in pids():
                 async with self._lock:
                     with contextlib.suppress(*_EXITED):
-                        await asyncio.to_thread(self._review, pid, is_timely=False)
-            self._examined = {pid: self._examined[pid] for pid in pids() if pid in self._examined}
+                        await asyncio.to_thread(self._review, pid)
+            async with self._lock:
+                alive = set(pids())
+                self._examined = {pid: found for pid, found in self._examined.items() if pid in alive}
+                self._loading = {pid: auxv for pid, auxv in self._loading.items() if pid in alive}
             await asyncio.sleep(_REVIEW_S)
 
-    def _review(self, pid: int, *, is_timely: bool) -> None:
-        limit = self._limits.get(auxv := _auxv(pid))
-        if limit is None and os.sched_getaffinity(pid) not in self._settings.imposed:
+    def _review(self, pid: int) -> None:
+        limit = self._limits.get(auxv := _auxv(pid), self._homes)
+        if not any(auxv) or (limit is None and os.sched_getaffinity(pid) not in self._settings.imposed):  # no auxv: it is in an exec
             return
         libraries, earlier = procfs.status(pid).fields.get("VmLib", ""), self._examined.get(pid, ())
-        if is_timely or earlier[:2] != (auxv, libraries):
-            self._examined[pid] = auxv, libraries, self._scanner.find(pid)
-        if not (path := self._examined[pid][2]) and earlier[:1] != (auxv,):
+        if earlier[:2] != (auxv, libraries):
+            self._examined[pid] = auxv, libraries, self._scanner.find(pid, searches=auxv in self._limits)
+        if (path := self._examined[pid][2]) and limit is not None:
+            self._confine(pid, path, limit, is_timely=False)
+        elif earlier[:1] != (auxv,) and self._loading.get(pid) != auxv:
             self._release(pid)
-        elif path and limit is not None:
-            self._confine(pid, path, limit, is_timely=is_timely)
 
     def _release(self, pid: int) -> None:
         for tid in procfs.threads(pid):
@@ -146,6 +175,17 @@ def _bind(tid: int, mask: set[int]) -> set[int]:
         if e.errno != errno.EINVAL:
             raise
     return os.sched_getaffinity(tid)
+
+
+def _read_strings(pid: int, array: int) -> list[bytes]:
+    """Return the beginnings of the strings in an array of pointers that ends with NULL, as far as it can be read."""
+    found = []
+    with open(f"/proc/{procfs.live_thread(pid)}/mem", "rb", buffering=0) as memory, contextlib.suppress(OSError, OverflowError):
+        for at in range(array, array + 8 * _MAX_STRINGS, 8):
+            if not (pointer := int.from_bytes(os.pread(memory.fileno(), 8, at), "little")):
+                break
+            found.append(os.pread(memory.fileno(), _MAX_LENGTH, pointer).partition(b"\0")[0])
+    return found
 
 
 def _auxv(pid: int) -> bytes:

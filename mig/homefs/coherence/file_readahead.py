@@ -209,7 +209,7 @@ class FileReadaheadLayer:
         st = os.stat(self._o.nodes.get(node.id).fd)
         if not _links_allow(r, st) or not node.attrs_until or node.dropped or not _is_as_sent(node, st):
             return False
-        if not settled(now := version(st)):
+        if not settled(now := version(st)) or node.has_getcpu:
             return False
         may_have_old_pages = node.read and node.version != now
         if node.has_shrunk or node.host_size != st.st_size or (may_have_old_pages and node.has_timestamps):

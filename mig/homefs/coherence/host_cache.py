@@ -361,7 +361,9 @@ class HostCacheLayer:
         node, (flags, _) = self._o.nodes.own(r.node), p.OPEN_IN.unpack_from(r.body)
         if flags & ~p.PLAIN_READ or node.handles or node.version is None or not node.has_version(node.version):
             return None
-        if not self.opens_ahead or not r.cache & p.WOULD_CACHE or not node.is_code or self._o.locks.has_record_locks(node.id):
+        if not self.opens_ahead or not r.cache & p.WOULD_CACHE or not node.is_code or node.has_getcpu:
+            return None
+        if self._o.locks.has_record_locks(node.id):
             return None
         fd = self._sharing.open(node, self._o.nodes.path(node.id), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
