@@ -326,6 +326,7 @@ class GuestState(Mapped):
     since: float = 0.0  # wall time at which it came to where it is
     hold_until: float = 0.0  # keeper: wall time until which no balancer moves it, because somebody put it there by hand
     is_checkpointed: bool = False  # keeper: it has checkpoints, so it cannot be split
+    confined_to: int = 0  # keeper: some of its processes use only so many of the lowest CPUs; 0: none
     host_pid: int = 0  # keeper: the guest's pid as this node sees it
     helper: int = 0  # pid of the agent or keeper
     arriving: int = 0  # bytes of its memory that have not reached it yet

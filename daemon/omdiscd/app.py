@@ -125,6 +125,7 @@ class Daemon:
         self.peers.order = HomeOrders(self.mover, self.jobs, self.guests).serve
         self.switches = Switches.load()
         self.balancer = Balancer(config, self.sampler, self.guests, self.jobs, self.mover, self.targets, self.events, self.switches)
+        self.peers.as_seen_by = self.balancer.confined.as_seen_by
         self.settings = SettingsOperations(config, self.sampler, self.switches, self.jobs, self.mover, self.events)
         self.recovery = Recovery(info.id, self.guests, self.spawner)
         self.recovery.on_lost = self._lost_with_agent

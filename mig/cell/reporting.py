@@ -82,7 +82,7 @@ class ReportingKeeper(DestinationKeeper):
 
     async def _send_stats(self) -> None:
         await self.send_warnings()
-        self.row.cpu_s = self.guest.cpu_s()
+        self.row.cpu_s, self.row.confined_to = self.guest.cpu_s(), self.tracers.cpus.limit
         await self.tell_agent(home.Stats.from_map(vars(self.row)))
 
     async def _report_ipc(self) -> None:

@@ -17,8 +17,8 @@ _OPTION = re.compile(rb"-m(arch|cpu)=native|(-C)?target-cpu=native|-xHost|-tp=(n
 
 
 def option_of(pid: int) -> str:
-    """Return such an option among the process's arguments, or "". Also "" if it has exited."""
-    return next((argument.decode() for argument in _arguments(pid) if _OPTION.fullmatch(argument)), "")
+    """Return such an option that the process has got, or "". Also "" if it has exited."""
+    return next((argument.decode() for argument in (*_arguments(pid), *_driver_options(pid)) if _OPTION.fullmatch(argument)), "")
 
 
 def suitable(pid: int, nodes: list[NodeInfo], me: NodeInfo) -> list[NodeInfo]:
@@ -39,4 +39,11 @@ def is_same_cpu(node: NodeInfo, other: NodeInfo) -> bool:
 def _arguments(pid: int) -> list[bytes]:
     with contextlib.suppress(ProcessLookupError):
         return procfs.cmdline(pid)
+    return []
+
+
+def _driver_options(pid: int) -> list[bytes]:
+    """Return the options of the GCC that has started the process, including those from response files."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        return next((entry.split(b"'") for entry in procfs.environment(pid) if entry.startswith(b"COLLECT_GCC_OPTIONS=")), [])
     return []

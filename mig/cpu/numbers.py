@@ -44,11 +44,6 @@ def is_exempt(path: str, environment: list[bytes]) -> bool:
     return _JEMALLOC.fullmatch(os.path.basename(path)) is not None and not any(_PER_CPU_ARENAS in entry for entry in environment)
 
 
-def environment_of(pid: int) -> list[bytes]:
-    """Return the environment with which the process's program was executed."""
-    return procfs.read(f"/proc/{procfs.live_thread(pid)}/environ").split(b"\0")
-
-
 class Scanner:
     """Finds the files of processes that ask for CPU numbers. It blocks, and raises ``ProcessLookupError`` or ``FileNotFoundError``."""
 
@@ -59,7 +54,7 @@ class Scanner:
 
     def find(self, pid: int, *, searches: bool) -> str:
         """Return the path of such a file in the process, or "". With ``searches``, read those that are not known from its memory."""
-        environment = environment_of(pid)
+        environment = procfs.environment(pid)
         for key, mappings in _files(pid).items():
             if is_exempt(key[2], environment):
                 continue

@@ -269,6 +269,11 @@ def cmdline(pid: int) -> list[bytes]:
     return b.removesuffix(b"\0").split(b"\0") if b else []
 
 
+def environment(pid: int) -> list[bytes]:
+    """Return the entries of the environment with which the process's program was executed."""
+    return _read_shared(pid, "environ").split(b"\0")
+
+
 def oom_score_adj(pid: int) -> int:
     """Return the process's oom_score_adj, from -1000 (never OOM-killed) to 1000 (killed first)."""
     return int(_read(pid, "oom_score_adj"))

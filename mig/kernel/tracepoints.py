@@ -27,7 +27,7 @@ from mig.kernel import clocks, mounts
 from mig.kernel.libc import oserror
 
 _NR_PERF_EVENT_OPEN = 298
-_PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 36
+_PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _ONLY_THREADS, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 35, 1 << 36
 _TASK, _USE_CLOCKID, _WRITE_BACKWARD = 1 << 13, 1 << 25, 1 << 27
 _SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _SAMPLE_REGS_USER, _RECORD_SAMPLE = 2, 4, 1024, 4096, 9
 _DX_SI_DI, _REGISTERS = 0b111000, struct.Struct("=3Q")  # they end a sample
@@ -161,14 +161,14 @@ class Counter:
 
     It counts in ``threads`` and in those that they start, or in the cgroup with the path ``cgroup``, or else in all processes. With
     ``until_exec`` a thread stops counting when it executes a program. The constructor raises ``OSError`` if the kernel lacks the tracepoint
-    or forbids its use. Without ``inherits``, the threads and processes that ``threads`` start do not count.
+    or forbids its use. Without ``forks``, the processes that ``threads`` start do not count.
     """
 
     def __init__(
         self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False,
-        inherits: bool = True, reusable: bool = True,
+        forks: bool = True, reusable: bool = True,
     ) -> None:  # fmt: skip
-        attr = _attributes(event, _INHERIT * (inherits and threads is not None) | _REMOVE_ON_EXEC * until_exec)
+        attr = _attributes(event, (_INHERIT | _ONLY_THREADS * (not forks)) * (threads is not None) | _REMOVE_ON_EXEC * until_exec)
         self._events, self._earlier = _acquire(event, condition, attr, threads, cgroup, reusable=reusable), 0
         if self._events.key:
             self._earlier = self.read()

@@ -12,10 +12,11 @@ from tests.support.lab.helpers import migrate, servant
 pytestmark = pytest.mark.thorough
 
 WORK = "while time.process_time() < 1.2: sum(range(10000))"
+WARNING = "has read its CPU time, which restarted from zero on n2"
 
 
-def test_a_reading_is_an_event_and_a_missed_limit_a_warning(lab: Any) -> None:
-    with servant(lab) as s:
+def test_an_ignored_reading_is_an_event_and_a_missed_limit_a_warning(lab: Any) -> None:
+    with servant(lab, env={"MOSRUN_IGNORE_CPU_TIME": "1"}) as s:
         s.do(f"import resource; resource.setrlimit(resource.RLIMIT_CPU, (2, 2))\n{WORK}")
         s.move("n2")
         s.do(WORK)
@@ -32,7 +33,7 @@ def test_a_process_that_does_not_depend_on_it_gets_neither(lab: Any) -> None:
         assert s.end() == 0 and s.last_words() == "" and not lab.events("n1", kind="cpu time", pid=s.pid)
 
 
-def test_a_reading_right_after_the_arrival_is_an_event(lab: Any) -> None:
+def test_a_reading_right_after_the_arrival_is_a_warning(lab: Any) -> None:
     with servant(lab) as s, ThreadPoolExecutor(1) as pool:
         s.do(f"{WORK}\ndef arrive():\n while not os.path.isdir('/.cell'): time.sleep(0.01)")
         s.begin("arrive(), time.process_time(), ctypes.CDLL(None).prctl(15, b'has-read')")
@@ -42,15 +43,38 @@ def test_a_reading_right_after_the_arrival_is_an_event(lab: Any) -> None:
         point.unlink()
         moved.result()
         s.answer()
-        assert s.end() == 0 and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
+        assert s.end() == 0 and WARNING in s.last_words() and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
 
 
-def test_a_later_reading_is_an_event(lab: Any) -> None:
+@pytest.mark.parametrize(
+    ("threads", "reading"),
+    [
+        (0, "os.times()"),
+        (0, "time.thread_time()"),
+        (0, "resource.getrusage(resource.RUSAGE_CHILDREN)"),
+        (0, "time.clock_gettime(time.pthread_getcpuclockid(threading.get_ident()))"),
+        (0, "pool.submit(time.process_time).result()"),
+        (1, "pool.submit(resource.getrusage, resource.RUSAGE_THREAD).result()"),
+        (150, "pool.submit(time.process_time).result()"),
+    ],
+    ids=["times", "thread's clock", "children", "clock ID", "new thread", "old thread", "many threads"],
+)
+def test_a_later_reading_is_a_warning(lab: Any, threads: int, reading: str) -> None:
     with servant(lab) as s:
-        s.do(WORK)
+        s.do("import concurrent.futures, resource, threading; pool = concurrent.futures.ThreadPoolExecutor(200)")
+        s.do(f"all_run = threading.Barrier({threads or 1}); list(pool.map(lambda _: all_run.wait(), range({threads})))\n{WORK}")
         s.move("n2")
-        s.do("time.sleep(1.5); os.times()")
-        assert s.end() == 0 and len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
+        s.do(f"time.sleep(1.5); {reading}")
+        assert s.end() == 0 and s.last_words().count(WARNING) == len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
+
+
+def test_a_program_that_reads_it_in_every_run_gets_only_an_event(lab: Any) -> None:
+    script = "until (($(cut -d' ' -f14 /proc/$$/stat) > 120)); do for i in {1..99999}; do :; done; done; echo worked"
+    pid = lab.spawn("n1", ["bash", "-c", f"{script}; until test -d /.cell; do :; done; time :"], 1000)
+    lab.wait_for(lambda: "worked" in lab.output("n1", pid), "it has worked")
+    migrate(lab, pid, "n2")
+    lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")
+    assert [e["reason"].endswith("mosps has the total") for e in lab.events("n1", kind="cpu time", pid=pid)] == [True]
 
 
 TIMED = f"import os, time\n{WORK}\nprint('worked', flush=True)\nwhile not os.path.isdir('/.cell'): time.sleep(0.01)"

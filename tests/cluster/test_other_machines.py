@@ -222,12 +222,34 @@ def test_native_compiles_are_placed_only_on_the_same_cpu(mixed: Any) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("command", [COMPILE, f'bash -c "true; {COMPILE}; true"'], ids=["root", "child"])
+@pytest.mark.parametrize(
+    "command", [COMPILE, f'bash -c "true; {COMPILE}; true"', COMPILE.replace("{}", "@$(f=$(mktemp); echo {} >$f; echo $f)")],
+    ids=["root", "child", "response file"],
+)  # fmt: skip
 def test_a_native_compile_on_another_cpu_gets_a_warning(mixed: Any, command: str) -> None:
     lab = mixed("n3")
     for node, option, warnings in ("n3", "-march=native", 1), ("n3", "-march=x86-64", 0), ("n2", "-march=native", 0):
         r = lab.run("n1", ["bash", "-c", f"mosrun -N {node} {command.format(option)}"], 1000)
         assert (r.returncode, r.stderr.count("it has compiled with -march=native on n3, whose CPU differs")) == (0, warnings), r.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("script", "is_probing"),
+    [
+        ("gcc -o conftest main.c; ./conftest", True),
+        ("grep -q avx2 /proc/cpuinfo; gcc main.c", True),
+        ("grep -q avx2 /proc/cpuinfo; true", False),
+        ("gcc main.c && ./a.out", False),
+    ],
+    ids=["test program", "cpuinfo", "no build", "no probe"],
+)
+def test_a_build_that_probes_another_cpu_gets_a_warning(mixed: Any, script: str, is_probing: bool) -> None:
+    lab = mixed("n3")
+    job = 'cd $(mktemp -d); echo "int main() {}" >main.c; mosrun -N $0 sh -ec "$1" && rm -r $PWD'
+    for node, warnings in ("n3", is_probing), ("n2", 0):
+        r = lab.run("n1", ["bash", "-c", job, node, script], 1000, check=True)
+        assert r.stderr.count(f"it has compiled on {node}, whose CPU differs from its home's, and may have probed") == warnings, r.stderr
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Callable
@@ -9,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant, where
 
 pytestmark = pytest.mark.thorough
 
@@ -20,9 +21,9 @@ ON_N2 = ["mosrun", "-N", "n2"]
 Labs = Callable[..., LabUnderTest]
 
 
-def pool(own_lab: Labs, small: str = "", *options: str) -> LabUnderTest:
+def pool(own_lab: Labs, small: str = "", *options: str, settings: tuple[str, ...] = ("auto=none",)) -> LabUnderTest:
     """A lab whose node ``small`` seems to have one CPU, with the program built by these options of gcc."""
-    lab = own_lab("--cpus", "2", "--set", "auto=none")
+    lab = own_lab("--cpus", "2", *(word for setting in settings for word in ("--set", setting)))
     assert ALL[0] == 0 < ALL[-1], "this test needs CPU 0 and another"
     if small:  # another file of sysfs that says 0
         lab.run(small, "mount --bind /sys/devices/system/cpu/cpu0/topology/physical_package_id /sys/devices/system/cpu/online", check=True)
@@ -125,3 +126,25 @@ def test_jemalloc_is_exempt_only_without_arenas_for_each_cpu(own_lab: Labs, opti
     with servant(lab, env={"MALLOC_CONF": options}, wrapper=ON_N2) as s:
         s.do(f"import ctypes; ctypes.CDLL({renamed!r})")
         assert s.ask(MASK) == mask
+
+
+def test_the_balancer_spreads_jobs_that_crowd_the_lowest_cpus_of_a_host(own_lab: Labs) -> None:
+    lab = pool(own_lab, "n1", settings=("auto=mosrun", "hand_hold_s=0"))
+    lab.let_move(False)
+    loop = f"import ctypes\nctypes.CDLL({LIBRARY!r})\nprint('loaded', flush=True)\nwhile True: pass"
+    jobs = [lab.spawn("n1", ["mosrun", "python3", "-Sc", loop], uid=1000) for _ in range(2)]
+    for pid in jobs:
+        lab.wait_for(lambda pid=pid: "loaded" in lab.output("n1", pid), "it has loaded the library")
+        migrate(lab, pid, "n2")
+    lab.run("n3", "mosctl block", check=True)
+    lab.let_move(True)
+    (left,) = lab.wait_for(lambda: [pid for pid in jobs if where(lab, pid) == "n1"], "one has gone home")
+    lab.let_move(False)
+    lab.run("n3", "mosctl noblock", check=True)
+
+    def is_dearer() -> bool:
+        rows = json.loads(lab.run("n1", ["mosctl", "why", "--json", str(left)], check=True).stdout)["nodes"]
+        added = {row["node"]: row.get("added") for row in rows}
+        return bool(added["n2"] and added["n3"] and added["n2"] > 1.5 * added["n3"])
+
+    lab.wait_for(is_dearer, "the host's idle CPU does not draw it back")

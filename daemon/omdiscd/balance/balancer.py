@@ -21,6 +21,7 @@ from mig.memory.modes import WORTH_PRECOPY
 from mig.model import NodeInfo
 from mig.tasks import wait_for
 from omdiscd.balance.candidates import Candidates
+from omdiscd.balance.confined import ConfinedGuests
 from omdiscd.balance.shares import Shares
 from omdiscd.balance.switches import Switches
 from omdiscd.events import Events
@@ -55,6 +56,7 @@ class Balancer:
         self.candidates = Candidates(config, sampler, guests, jobs, mover, switches)
         self.policy = make(config.policy)
         self.gaps = Gaps()
+        self.confined = ConfinedGuests(sampler, guests, self._reservation_key)
         self.shares = Shares(jobs, guests, sampler)
         self._moving: set[asyncio.Task[None]] = set()
         self._rng = random.Random()
@@ -110,7 +112,10 @@ class Balancer:
 
     async def balance(self) -> None:
         """Run one balancing round: start the worthwhile moves, up to the limit on concurrent transfers."""
-        await self._decide(self.situation())  # even if nothing may move: this tracks how long each load gap has lasted
+        await self._decide(situation := self.situation())  # even if nothing may move: this tracks how long each load gap has lasted
+        if self.policy.priced and not self.mover.active:  # the load of the confined processes still includes those that are leaving
+            for me, candidates in self.confined.crowded(situation.me, list(situation.candidates))[:1]:
+                await self._decide(replace(situation, me=me, candidates=candidates, local=me.k, lasted={}))
 
     async def spread_parts(self) -> None:
         """Run a round for the children of guests alone, on live loads: a node's advertised load takes seconds to fall when a step ends."""

@@ -78,6 +78,8 @@ class PeerServer:
         self.guards: Guards | None = None
         """Handler for requests about guarded jobs."""
         self.invitations: Invitations | None = None
+        self.as_seen_by: Callable[[str, NodeInfo], NodeInfo] = lambda who, info: info
+        """Adjusts this node's entry for a process that cannot use all its CPUs."""
         self.silent_for: Callable[[int], float] = lambda node: math.inf
         """Returns the seconds since the last gossip datagram from a node."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -242,6 +244,7 @@ class PeerServer:
                 return nodes.Settled(mids=[mid for mid in mids if not journal.Journal(str(mid), "source").path.exists()])
             case nodes.AskInfo(who=who):
                 info, k, mem = self.live(but=who)
+                info = self.as_seen_by(who, info)
                 return nodes.Info(node=info, reserved_k=k, reserved_mem=mem, now=time.time(), silent_for=self.silent_for(peer.id))
             case nodes.Consider(facts=facts, home=home):
                 return nodes.Considered(reasons=self._consider(facts, home, peer.name)[2])

@@ -153,6 +153,10 @@ class CallWarnings:
         """Start or stop detecting the opens in the cell's /proc that no tracepoint sees. CRIU's would count as the guest's."""
         self._proc.record_opens(on)
 
+    def search_opens(self, path: str) -> Search:
+        """Return a search for the opens of a file in the cell's /proc. Each :meth:`take` updates it."""
+        return self._proc.search([path])
+
     def add_own(self, pids: Iterable[PidRange]) -> None:
         """Take these PIDs for the guest's own from now on."""
         for detector, _ in self._detectors:

@@ -43,6 +43,8 @@ class CpuConfinement:
         self._lock, self._is_needed = asyncio.Lock(), asyncio.Event()
         self._notices: list[Notice] = []
         self._told: set[str] = set()
+        self.limit = 0
+        """The number of CPUs to which a process was last confined; 0 if none was."""
 
     def begin(self, settings: Settings, pids: Iterable[int], *, at_home: bool) -> None:
         """Confine the frozen processes ``pids``, which have run before, if this node has further CPUs or they have pinned threads."""
@@ -90,7 +92,7 @@ class CpuConfinement:
         if call.nr in _ENVIRONMENT_AT:
             environment = _read_strings(pid, call.args[_ENVIRONMENT_AT[call.nr]])
         elif any(m.start <= call.pc < m.end and _LOADER.fullmatch(m.path) for m in procfs.maps(pid)):
-            environment = numbers.environment_of(pid)
+            environment = procfs.environment(pid)
         else:  # it copies or links the file
             return
         if not numbers.is_exempt(path, environment):
@@ -147,6 +149,7 @@ class CpuConfinement:
             what = f"{path} asks for the number of its CPU, and a thread of it cannot stay bound to its own CPU on {self._node}"
             self._tell(f"{what}; {losses.RUN_AGAIN}", prints=True)
         if limit < (here := numbers.count()):
+            self.limit = limit
             what = f"{path} asks for the number of its CPU, so it uses only the first {limit} of the {here} on {self._node}"
             self._tell(f"{what}; set {numbers.ALL_CPUS}=1 if it works with any number", prints=False)
 

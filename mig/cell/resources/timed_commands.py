@@ -1,6 +1,6 @@
 """Warn when ``time`` reports on a command that began before the guest's arrival, at which all CPU time restarts from zero.
 
-Unlike other readings of the CPU time (:mod:`mig.cell.resources.cpu_clocks`), these are sure to be shown to the user.
+time(1) gets it from wait4(2), and bash is exempt from the warning of :mod:`mig.cell.resources.cpu_clocks`.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class Tracers:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
             if not native.is_same_cpu(host, request.home):
-                self.native_builds.start(cgroup, on_failure)
+                self.native_builds.start(cgroup, self._calls.search_opens("/proc/cpuinfo"), on_failure)
             if lacking := compatibility.lacking(host, request.home):
                 self._calls.watch_instructions(cgroup, lacking)
             self._calls.watch_leases(cgroup)
@@ -116,7 +116,7 @@ class Tracers:
             self.native_builds.examine(guest.pids())
         self._calls.watch_proc_opens(True)
         self.parent_exit.prepare(guest, request)
-        self.cpu_clocks.timed.watch(guest.cell.restored)
+        self.cpu_clocks.note_programs(guest.cell.restored, guest.earlier_cpu_s)
 
     @contextlib.contextmanager
     def dumping(self) -> Iterator[None]:
