@@ -16,6 +16,8 @@ from mig.kernel import cgroup, cpu_control, mounts, ports, tracepoints
 from mig.network import cell, wiring
 from omtools.setup import criu_origin
 
+_PROTECTIONS = "protected_symlinks", "protected_regular", "protected_fifos"
+
 
 @dataclass(frozen=True)
 class Check:
@@ -63,6 +65,7 @@ def diagnose() -> list[Check]:
         _program("step-start", "the steps of a job move only after they have started, which is slower"),
         _program("mospam", "logins are not reported to omdiscd"),
         _memory(),
+        link_protection(),
         *_port(),
     ]
 
@@ -242,6 +245,18 @@ def _memory() -> Check:
     if mib >= 512:
         return Check("room for images", True, f"{mib} MiB in memory")
     return Check("room for images", None, f"{mib} MiB in memory", "larger processes go through the disk; enlarge /dev/shm")
+
+
+def link_protection(directory: Path = Path("/proc/sys/fs")) -> Check:
+    """Check the settings by which this kernel, and not their home's, keeps guests from other users' links and files in /tmp."""
+    try:
+        off = [f"fs.{name}" for name in _PROTECTIONS if not int((directory / name).read_text())]
+    except OSError as e:  # some kernels show them only to root
+        return Check("link protection", None, f"{e.filename}: {e.strerror}", "run it as root")
+    if off:
+        remedy = f"guests here lack it in their home's /tmp; set {' '.join(f'{name}=1' for name in off)} with sysctl"
+        return Check("link protection", None, "off", remedy)
+    return Check("link protection", True, "on")
 
 
 def _port() -> list[Check]:

@@ -419,4 +419,4 @@ def _name(service: socket.socket) -> str:
 
 
 def _lost(e: Exception) -> None:
-    log.warning("a channel to the keeper is gone: %s", e)
+    log.info("a channel to the keeper is gone: %s", e)  # also in a move; the keeper reports a loss

@@ -92,6 +92,14 @@ def test_the_doctor_finds_nothing_wrong_where_the_tests_run() -> None:
     assert all(c.remedy for c in findings if c.ok is not True)
 
 
+@pytest.mark.parametrize(("regular", "ok"), [(0, None), (2, True)])
+def test_the_doctor_names_a_link_protection_that_is_off(tmp_path: Path, regular: int, ok: bool | None) -> None:
+    for name, value in ("symlinks", 1), ("regular", regular), ("fifos", 1):
+        (tmp_path / f"protected_{name}").write_text(f"{value}\n")
+    check = doctor.link_protection(tmp_path)
+    assert (check.ok, "set fs.protected_regular=1 with" in check.remedy) == (ok, not ok)
+
+
 def test_a_shim_of_another_version_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would let CRIU dump what it should leave out, and say nothing."""
     assert layout.shim_problem() == ""

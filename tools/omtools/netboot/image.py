@@ -71,6 +71,7 @@ _SYSTEM_FILES = {
     "var/lib/mig/diskless": "",  # paths.DISKLESS
     "etc/network/interfaces": "",  # unused, but live-boot writes to it
     "etc/hosts": "127.0.0.1 localhost\n::1 localhost\n",
+    "etc/sysctl.d/50-netboot.conf": "fs.protected_symlinks = 1\nfs.protected_regular = 2\nfs.protected_fifos = 1\n",
     "etc/systemd/journald.conf.d/netboot.conf": "[Journal]\nStorage=volatile\nRuntimeMaxUse=32M\n",
     "etc/systemd/system/omdiscd.service": UNIT.format(program="/usr/bin/omdiscd", directory="/usr/bin"),
     "etc/systemd/system/omdiscd.service.d/netboot.conf": "[Unit]\nConditionPathExists=/etc/mig/cluster.key\n",
