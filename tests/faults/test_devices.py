@@ -8,6 +8,7 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.support.lab.helpers import servant, where
+from tests.support.lab.sandboxes import sandboxed
 
 pytestmark = pytest.mark.thorough
 
@@ -66,3 +67,10 @@ def test_a_look_and_a_denied_open_are_as_at_home(lab: LabUnderTest, devices: Non
             s.move(node)
             assert s.ask(look) == at_home
         assert (where(lab, s.pid), s.end(), s.last_words()) == ("n3", 0, "")
+
+
+def test_one_in_a_sandbox_gets_the_warning_with_its_own_path(lab: LabUnderTest, devices: None) -> None:
+    with sandboxed(lab, "private-tmp") as s:
+        s.move("n2")
+        assert s.ask("attempt(lambda: open('/dev/gpu'))") == "Permission denied"
+        assert s.end() == 0 and WARNING in s.last_words()

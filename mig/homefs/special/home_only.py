@@ -104,7 +104,7 @@ class HomeOnlyLayer:
             link = f"/proc/self/fd/{self._o.nodes.get(node.id).fd}"
             if self._o.arrival.is_restoring(r.uid) or not any(os.access(link, how, effective_ids=True) for how in (os.R_OK, os.W_OK)):
                 return reply
-            return Deferred(partial(self._after, OPENS_DEVICE, r.pid, node, name=procfs.readlink(link)), reply)
+            return Deferred(partial(self._after, OPENS_DEVICE, r.pid, node, name=self._o.nodes.known_path(node.id)), reply)
         if r.uid == 0 or node.key in self._o.nodes.own_pipes:  # CRIU restores one that the guest had for itself
             self._own(node)
             return reply
