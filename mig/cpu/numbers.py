@@ -69,7 +69,10 @@ class Scanner:
 
     def find_at_exec(self, pid: int) -> str:
         """Like :meth:`find`, for a process that has only its program yet."""
-        st = os.stat(f"/proc/{pid}/exe")
+        try:
+            st = os.stat(f"/proc/{pid}/exe")
+        except OSError:  # as on NFS, if it has just been replaced
+            return self.find(pid, searches=True)
         if (asks := _programs.get(key := (st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns))) is None:
             if len(_programs) >= _MAX_PROGRAMS:
                 _programs.clear()
