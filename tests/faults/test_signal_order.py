@@ -83,18 +83,11 @@ def test_a_signal_during_a_move_reaches_the_shell_first_and_a_child_without_a_de
             assert s.ask("p.stdout.read(), p.wait(), young.wait()") == (b"", -14, -14)
 
 
-COMMAND = "echo; sleep 1; echo went on"
-SCRIPTS = {
-    "sh": f"sleep 2.5; read line; sh -c '{COMMAND}'; :",
-    "python3": f"import subprocess, sys; subprocess.run(['sleep', '2.5']); sys.stdin.read(); subprocess.run(['sh', '-c', '{COMMAND}'])",
-}
-
-
-@pytest.mark.parametrize(("program", "to_group", "output"), [("sh", True, b""), ("sh", False, b"went on\n"), ("python3", True, b"")])
-def test_the_command_that_a_script_has_just_started(lab: Any, program: str, to_group: bool, output: bytes) -> None:
-    argv = ["mosrun", "-N", "n2", program, "-c", SCRIPTS[program]]
+@pytest.mark.parametrize(("to_group", "output"), [(True, b""), (False, b"went on\n")], ids=["group", "shell"])
+def test_the_command_that_a_script_has_just_started(lab: Any, to_group: bool, output: bytes) -> None:
+    script = "sleep 2.5; read line; sh -c 'echo; sleep 1; echo went on'; :"
     with servant(lab) as home:
-        pid = home.ask(f"(p := subprocess.Popen({argv!r}, stdin=-1, stdout=-1, process_group=0)).pid")
+        pid = home.ask(f"(p := subprocess.Popen(['mosrun', '-N', 'n2', 'sh', '-c', {script!r}], stdin=-1, stdout=-1, process_group=0)).pid")
         lab.run(HOME, f"sleep 2.5; for i in $(seq 500); do pgrep -g {pid} mig-deputy && break; sleep 0.02; done")
         home.do(f"p.stdin.close(); p.stdout.readline(); os.kill({-pid if to_group else pid}, signal.SIGTERM)")
         assert home.ask("p.stdout.read(), p.wait()") == (output, -15)

@@ -208,7 +208,7 @@ class ChildDeputies:
         self.mirror_stops()
         exited = [child.process for pid, child in self._children.items() if pid not in self.processes]
         if self.root is not None and any(map(self._is_in_root_group, exited)):
-            await self.script_monitor.on_command_exit(self._owner.root(), self.root_group)
+            await self.script_monitor.on_command_exit(self._owner.root(), self.root.args, self.root_group)
         for pid, child in list(self._children.items()):
             if pid not in self.processes and pid not in self._leaving:
                 self._end(self._children.pop(pid).deputy)

@@ -3,7 +3,7 @@
 Under ``no_new_privs`` or a seccomp filter the root's deputy cannot choose a PID, so the agent creates the child deputies, in another
 session. But it can fork the *group monitor*: a deputy with an arbitrary PID, which only a signal to the whole group or unit reaches.
 
-A script or build tool that runs one command after another gets one too, because its present command may be too young to have a deputy.
+A shell script that runs one command after another gets one too, because its present command may be too young to have a deputy.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import signal
 import time
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from mig.deputy import link
 from mig.kernel import procfs
 from mig.kernel.ptrace import HARMLESS_SIGNALS
 from mig.messages.children import MONITOR, ChildSignal, Origin
+from mig.shells import is_shell
 
 log = logging.getLogger(__name__)
 
@@ -75,8 +77,10 @@ class ScriptMonitor(GroupMonitor):
         self._forward = forward
         self._due_at = time.monotonic() + _SHORT_JOB_S
 
-    async def on_command_exit(self, root: DeputyLink | None, pgid: int) -> None:
-        """Start the monitor at the first exit of a child in the root's group."""
+    async def on_command_exit(self, root: DeputyLink | None, args: bytes, pgid: int) -> None:
+        """Start the monitor at the first exit of a child in the root's group, if the root with these ``args`` is a shell."""
+        if not is_shell(os.path.basename(os.fsdecode(args.partition(b"\0")[0]))):
+            return
         if root is not None and time.monotonic() > self._due_at and procfs.state(root.deputy.pid) not in ("T", "t"):
             self._due_at = math.inf
             try:
