@@ -108,7 +108,7 @@ class DestinationKeeper(PreparingKeeper):
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
         await tracing
-        self.tracers.on_restored(self._guest, self.request)
+        self.tracers.on_restored(self._guest, self.request, self.settings)
         bind = self.mode == "remote"
         self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=bind, queries=self.tracers.offset_queries)
         if self._served >= 0 and self.agreed.root_allowed and start is None:  # only an ordinary user's job starts by exec

@@ -59,6 +59,7 @@ class Setting(Mapped):
     futexes: list[int] = field(default_factory=list)  # addresses of its robust mutexes, and of the priority-inheriting call that it is in
     cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
     fewest_cpus: int = 0  # of the whole job: the smallest CPU count among its nodes so far; 0: an older version does not tell
+    cpu_ms: list[int] = field(default_factory=list)  # of the whole job: PID and CPU time on all nodes, for each process; empty: unknown
     core: int = CORE
     personality: int = 0
     merges: bool = False  # equal pages with others (PR_SET_MEMORY_MERGE)
@@ -191,6 +192,20 @@ class Settings:
         """The smallest CPU count among the job's earlier nodes, or 0 if that is unknown."""
         return max((s.fewest_cpus for s in self.came or []), default=0)
 
+    def cpu_times(self) -> dict[int, int]:
+        """Return the CPU milliseconds that each process had used at its arrival, by in-cell PID. Empty after a node of an older version."""
+        return next((dict(zip(s.cpu_ms[::2], s.cpu_ms[1::2], strict=False)) for s in self.came or [] if s.cpu_ms), {})
+
+    def add_cpu_times(self, found: list[Setting], pids: Iterable[int]) -> list[Setting]:
+        """Add the CPU times of the frozen processes ``pids``, with those of their reaped children, to the result of :meth:`read`."""
+        if (earlier := self.cpu_times()) or self.came is None:
+            job = next(s for s in found if s.tid == _LATER)
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                    inner = procfs.inner(pid, pid)
+                    job.cpu_ms += inner, earlier.get(inner, 0) + round(procfs.cpu_s_of([pid]) * 1000)
+        return found
+
     def own_cpus(self) -> dict[int, list[int]]:
         """Return the CPUs to which threads have bound themselves, by in-cell TID, unless all threads have the same."""
         masks = {s.tid: s.cpus for s in self.came or [] if s.cpus}
@@ -199,7 +214,8 @@ class Settings:
     def confine(self, allowed: set[int], *, keep: bool) -> None:
         """Bind all threads to the CPUs ``allowed`` at home. ``keep``: except those that are bound to some of them already."""
         cpus = sorted(allowed) if allowed < set(range(os.cpu_count() or 1)) else []
-        self.came = [s for s in self.came or [] if s.tid != _LATER] + [Setting(_LATER, cpus=cpus, fewest_cpus=self.fewest_cpus)]
+        job = Setting(_LATER, cpus=cpus, fewest_cpus=self.fewest_cpus, cpu_ms=[n for pair in self.cpu_times().items() for n in pair])
+        self.came = [s for s in self.came or [] if s.tid != _LATER] + [job]
         for s in self.came:
             s.cpus = s.cpus if keep and s.cpus and set(s.cpus) <= allowed else cpus
 

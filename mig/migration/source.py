@@ -346,7 +346,7 @@ class SourceBase(Freezer):
                 raise Changed("it changed while the move was prepared", reasons=reasons)
             self.rests = socket_state.read(others)  # to be given back even if the dump fails
             settings = self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
-            return settings, record_locks.read(self.targets), self._builds.current()
+            return self.settings.add_cpu_times(settings, self.targets), record_locks.read(self.targets), self._builds.current()
 
         return (await all_of(asyncio.to_thread(read), self.check_mapped_locks()))[0]
 

@@ -134,7 +134,8 @@ def describe(link: socket.socket, facts: ProcessFacts) -> Start:
     program, *words = packet[_HEADER.size : -1].split(b"\0")
     status, rows = procfs.status(pid), procfs.read(f"/proc/{pid}/limits").splitlines()[1:]
     limits = [[_UNLIMITED if value == b"unlimited" else int(value) for value in row[_VALUES].split()] for row in rows]
-    settings = process_attrs.with_starts(process_attrs.Settings().read([pid], at_home=True), {pid: facts.start})
+    attributes = process_attrs.Settings()
+    settings = process_attrs.with_starts(attributes.add_cpu_times(attributes.read([pid], at_home=True), [pid]), {pid: facts.start})
     return Start(
         program=program, argv=words[:count], environment=words[count:], cwd=os.readlink(f"/proc/{pid}/cwd"), files=_files(facts),
         umask=int(status.fields["Umask"], 8), policy=os.sched_getscheduler(pid), nice=procfs.stat(pid).nice,

@@ -68,6 +68,17 @@ def test_a_later_reading_is_a_warning(lab: Any, threads: int, reading: str) -> N
         assert s.end() == 0 and s.last_words().count(WARNING) == len(lab.events("n1", kind="cpu time", pid=s.pid)) == 1
 
 
+@pytest.mark.parametrize(("reading", "warnings"), [("child.communicate()", 0), ("time.process_time()", 1)], ids=["child", "root"])
+def test_only_a_process_that_has_itself_lost_a_second_gets_the_warning(lab: Any, reading: str, warnings: int) -> None:
+    with servant(lab, wrapper=["mosrun", "-N", "n3"]) as s:
+        s.do("child = subprocess.Popen([sys.executable, '-Sc', 'import sys, time; sys.stdin.read(); time.process_time()'], stdin=-1)")
+        for node in "home", "n2":  # neither stay is long enough by itself
+            s.do("subprocess.run([sys.executable, '-Sc', 'import time\\nwhile time.process_time() < 0.6: pass'])")
+            s.move(node)
+        s.do(f"{reading}; child.kill(); child.wait()")
+        assert (s.end(), s.last_words().count(WARNING)) == (0, warnings)
+
+
 def test_a_program_that_reads_it_in_every_run_gets_only_an_event(lab: Any) -> None:
     script = "until (($(cut -d' ' -f14 /proc/$$/stat) > 120)); do for i in {1..99999}; do :; done; done; echo worked"
     pid = lab.spawn("n1", ["bash", "-c", f"{script}; until test -d /.cell; do :; done; time :"], 1000)

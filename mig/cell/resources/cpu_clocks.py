@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from mig.cell.resources.local_calls import NOT_CRIU, OnFailure
@@ -64,12 +65,15 @@ class CpuClocks:
         if used_s >= LEAST_S:
             self.timed.prepare(cgroup, self._on_failure)
 
-    def note_programs(self, pids: Iterable[int], lost_s: float) -> None:
-        """Note the processes that have arrived, before they run and can exit."""
+    def note_programs(self, pids: Iterable[int], lost_s: float, each_ms: Mapping[int, int]) -> None:
+        """Note the processes that have arrived, before they run. ``each_ms`` has their shares of ``lost_s``, by in-cell PID."""
         self.timed.watch(pids := list(pids))
         for pid in pids if lost_s >= LEAST_S else ():
-            if (program := procfs.program(pid)) is not None and not _ROUTINE.fullmatch(program) and not _ignores(pid):
-                self._programs[pid] = program
+            with contextlib.suppress(*_EXITED):
+                has_lost = each_ms.get(procfs.inner(pid, pid), math.inf) >= LEAST_S * 1000
+                program = procfs.program(pid) if has_lost else None
+                if program is not None and not _ROUTINE.fullmatch(program) and f"{IGNORE}=1".encode() not in procfs.environment(pid):
+                    self._programs[pid] = program
 
     async def watch(self, pids: Iterable[int], lost_s: float) -> None:
         """Watch the running processes ``pids``, which had together used ``lost_s`` seconds when they arrived."""
@@ -117,7 +121,8 @@ class CpuClocks:
         if programs := [self._programs[pid] for pid in sorted(self._readers) if pid in self._programs]:
             self._stop_counting()
             remedy = f"if it reports or depends on that time, run it without moves or checkpoints, or else with {IGNORE}=1"
-            return [Notice(kind="cpu time", text=f"{programs[0]} has read its CPU time, which {self._what}; {remedy}", prints=True)]
+            what = f"{programs[0]} has read its CPU time, which restarted from zero on {self._node}"
+            return [Notice(kind="cpu time", text=f"{what}; {remedy}", prints=True)]
         if self._has_reported:
             return []
         self._has_reported = True
@@ -163,9 +168,3 @@ def _threads(pid: int) -> set[int]:
     with contextlib.suppress(*_EXITED):
         return set(procfs.threads(pid))
     return set()
-
-
-def _ignores(pid: int) -> bool:
-    with contextlib.suppress(*_EXITED):
-        return f"{IGNORE}=1".encode() in procfs.environment(pid)
-    return False

@@ -27,6 +27,7 @@ from mig.cell.resources.stale_appends import StaleAppends
 from mig.cell.resources.watches import WatchMonitor
 from mig.channels.missed_polls import MissedPolls, is_shared_stdin
 from mig.cpu import compatibility, features, native
+from mig.criu.process_attrs import Settings
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter, reusing
 from mig.messages.message import Message
@@ -108,7 +109,7 @@ class Tracers:
             self.watches = WatchMonitor(record_new_watches(cgroup, on_failure), prepared.root, prepared.device, tell)
             self.offset_queries = OffsetQueries(cgroup, facts.shared_files, on_failure) if facts.shared_files else None
 
-    def on_restored(self, guest: Guest, request: KeepersRequest) -> None:
+    def on_restored(self, guest: Guest, request: KeepersRequest, settings: Settings) -> None:
         """Start those that need the guest's processes, while these are still frozen."""
         if self._watch_processes is not None:
             self._watch_processes(thread=guest.pid)
@@ -116,7 +117,7 @@ class Tracers:
             self.native_builds.examine(guest.pids())
         self._calls.watch_proc_opens(True)
         self.parent_exit.prepare(guest, request)
-        self.cpu_clocks.note_programs(guest.cell.restored, guest.earlier_cpu_s)
+        self.cpu_clocks.note_programs(guest.cell.restored, guest.earlier_cpu_s, settings.cpu_times())
 
     @contextlib.contextmanager
     def dumping(self) -> Iterator[None]:

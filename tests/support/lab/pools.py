@@ -18,7 +18,7 @@ class Pool:
     def __init__(self, lab: Any, kind: str, cpu_s: float = 0.0, prefix: str = "") -> None:
         self.lab, self.directory = lab, f"/tmp/pool-{secrets.token_hex(4)}"
         command = f"{PYTHON} {GUESTS}/process_pool.py {kind} {self.directory} {cpu_s}"
-        self.shell = lab.spawn("n1", ["sh", "-c", f"{prefix} {command}; echo status $?"], 1000)
+        self.shell = lab.spawn("n1", ["sh", "-c", f"export MOSRUN_IGNORE_CPU_TIME=1; {prefix} {command}; echo status $?"], 1000)
         lab.wait_for(lambda: len(self._workers()) == 3, "each worker has run a task")
         self.workers = self._workers()
         lab.spawned += [("n1", pid) for pid in (*lab.children("n1", self.shell), *self.workers)]
