@@ -95,15 +95,14 @@ class DestinationKeeper(PreparingKeeper):
         if head.lacking and self.settings.has_futexes:
             await asyncio.to_thread(self.settings.fault_in_futexes, self.guest.pids())
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
+        if not (has_run := self.facts.uses != features.NOTHING.text):  # before the commit: it may read the whole program from home
+            await self.tracers.cpus.before_start(self.settings, self.guest.pid)
         await reach(Fault.AT_BARRIER)
         await self._send(ready)
         # While the source commits: steps that cannot fail unless the connection to home does.
         self._home_cgroups.restored(cell.restored)
         self.settings.apply(self.guest.pids(), at_home=self.home.id == self.node.id, trusted=self.agreed.root_allowed)
-        has_run = self.facts.uses != features.NOTHING.text
         self.tracers.cpus.begin(self.settings, self.guest.pids() if has_run else (), at_home=self.home.id == self.node.id)
-        if not has_run:
-            await self.tracers.cpus.before_start(self.guest.pid)
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from itertools import islice
 
 from mig.kernel.elf import Image
 
-MAX_SEARCHED = 16 << 20
-"""Bytes of code and constants beyond which a dynamically linked file is judged by its imports alone. The search takes 4 ms per MiB."""
+_MAX_DYNAMIC, _MAX_STATIC = 16 << 20, 256 << 20
+"""Bytes of code and constants beyond which a file is judged by its imports alone. The search takes 4 ms per MiB."""
+_MAX_CANDIDATES = 256
 _IMPORTS = re.compile(rb"sched_getcpu\0|\0getcpu\0|__rseq_offset\0|__rseq_abi\0")
 _NAME, _VDSO_NAME = re.compile(rb"sched_getcpu\0"), re.compile(rb"__vdso_getcpu\0")
 _OFFERS_VDSO = re.compile(rb"__vdso_clock_getres\0|/vdso_support\.cc\0|11VDSOSupport")
@@ -30,7 +32,7 @@ def is_used_by(image: Image) -> bool:
     """Return whether ``image`` has such code. Raises ``OSError`` if it is damaged."""
     if image.has_symbol(_IMPORTS):
         return True
-    if not image.is_static and sum(s.size for s in image.constant) > MAX_SEARCHED:
+    if sum(s.size for s in image.constant) > (_MAX_STATIC if image.is_static else _MAX_DYNAMIC):
         return False
     if image.contains(_NAME) or any(image.contains(pattern, in_code=True) for pattern in _INSTRUCTIONS):
         return True
@@ -41,9 +43,13 @@ def is_used_by(image: Image) -> bool:
 
 
 def _count_syscall_calls(image: Image) -> int:
-    """Count the calls of ``syscall(SYS_getcpu, ...)``. Most code that passes this number calls another function."""
-    code = [range(s.address, s.address + min(s.size, 1 << 40)) for s in image.constant if s.is_code]
-    return sum(_calls_syscall(image, range(at, part.stop), code) for part in code for at in image.search(part.start, len(part), _ARGUMENT))
+    """Count the calls of ``syscall(SYS_getcpu, ...)``. Most code that passes this number calls another function.
+
+    More candidates than can be checked quickly count as a call.
+    """
+    code = [range(s.address, s.address + s.size) for s in image.constant if s.is_code]
+    candidates = (range(at, part.stop) for part in code for at in image.search(part.start, len(part), _ARGUMENT))
+    return sum(n == _MAX_CANDIDATES or _calls_syscall(image, rest, code) for n, rest in enumerate(islice(candidates, _MAX_CANDIDATES + 1)))
 
 
 def _calls_syscall(image: Image, rest: range, code: list[range]) -> bool:

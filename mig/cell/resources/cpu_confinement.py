@@ -71,9 +71,10 @@ class CpuConfinement:
             self._replaced[frozenset(allowed)] = mask
         return allowed
 
-    async def before_start(self, pid: int) -> None:
+    async def before_start(self, settings: Settings, pid: int) -> None:
         """Examine the program of a job that has not run yet. Home has opened it when it could not ask us."""
-        if 0 < (limit := self._settings.fewest_cpus) < numbers.count():
+        self._settings = settings
+        if 0 < (limit := settings.fewest_cpus) < numbers.count():
             with contextlib.suppress(*_EXITED):
                 if path := await asyncio.to_thread(self._scanner.find_at_exec, pid):
                     self._homes = limit

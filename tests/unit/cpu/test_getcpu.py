@@ -72,6 +72,11 @@ def test_the_same_number_for_another_function_and_a_timer_do_not_count(tmp_path:
     assert not asks(tmp_path / "program")
 
 
+@pytest.mark.parametrize(("candidates", "found"), [(256, False), (1 << 20, True)])
+def test_too_many_candidates_count_as_a_call(candidates: int, found: bool) -> None:
+    assert is_used_by(loaded(image(bytes.fromhex("bf35010000") * candidates))) == found
+
+
 @given(st.integers(0, NAMES - 8), st.binary(min_size=1, max_size=8))
 def test_a_damaged_image_has_none_or_is_unreadable(at: int, change: bytes) -> None:
     data = image(b"\0puts\0")
