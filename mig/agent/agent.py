@@ -86,7 +86,7 @@ class Agent:
             lambda *what: self.supervisor.on_output_differs(*what), self._on_connection_failed,
             lambda why: self._notify(home.Notice(kind="error", text=why, prints=True)),
         )  # fmt: skip
-        self.services = Services(self.deputy, self.externals)
+        self.services = Services(self.deputy, self.externals, lambda: self.supervisor.note_connection())
         self.signals = SignalForwarder(g, self.children.send_signal, self.deputy, self.externals)
         self._barrier = SignalBarrier(g, self.keepers, lambda: [self.signals, self.children], self.children.report_and_warn)
         self.deputy.watch, self.externals.eof_gates.deliver_signals = self._barrier.watch, self._barrier.deliver_all
@@ -248,8 +248,8 @@ class Agent:
     # -- messages from keepers -------------------------------------------------------------------------------------------------
 
     def _on_service(self, connection: socket.socket, hello: home.Hello) -> None:
-        self.supervisor.note_connection()
         if hello.id is not None:
+            self.supervisor.note_connection()
             self.guest.tasks.spawn(self.parts.connect(connection, hello.id))
         else:
             self.services.serve(self.resources.files, connection, hello)

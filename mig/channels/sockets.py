@@ -99,6 +99,9 @@ class SocketEnd:
         self.end, self.closed = end, False
         self.passed = 0
         """Bytes that have been forwarded, in both directions together."""
+        self.on_read: Callable[[bytes], None] = _nothing
+        self.on_write: Callable[[bytes], None] = _nothing
+        """These see each chunk that is read from the socket or written to it, before it is forwarded."""
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
@@ -249,6 +252,7 @@ class SocketEnd:
                 self._end_all()
             return False
         self.passed += len(data)
+        self.on_read(data)
         self._probe_reader()
         self.is_reset |= self._stream and self._over
         self._sent += 1
@@ -305,6 +309,7 @@ class SocketEnd:
 
     def _put(self, data: bytes) -> None:
         self.passed += len(data)
+        self.on_write(data)
         self._out.append(data)
         if len(self._out) == 1:
             self._flush()
@@ -430,6 +435,16 @@ class SocketEnd:
             f = self._loop.create_future()
             self._flushed.append(f)
             await f
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the connection is closed here and at the other end."""
+        return self.closed and self._link is None
+
+    def refuse_input(self) -> None:
+        """Make the further writes of the other end's peer fail with EPIPE. Ours gets the earlier ones, and then EOF."""
+        if not self.closed:
+            self._send_shutdown()
 
     def hang_up(self) -> None:
         """End the connection here and at the other end."""

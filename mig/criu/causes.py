@@ -61,6 +61,8 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "it waits for a regular file with epoll, which works only on a host", "take another node, or let it close the file")),
     (r"Can't splice all pages", Cause(
         "part of its memory cannot be read, as when a protection key denies its main thread access", "try again, or run it at home")),
+    (r"bfd buffer is too small", Cause(
+        "its list of groups, or another line of its /proc files, exceeds CRIU's 4 KiB", "start it with fewer groups, or run it at home")),
     (r"seccomp", Cause("it has a seccomp filter that CRIU cannot carry", "run it at home")),
     (r"userfaultfd|UFFD|uffd", Cause(
         "userfaultfd is not allowed on that node", "see `mosctl doctor` there, or take `migrate --mode full`")),

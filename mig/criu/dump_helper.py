@@ -14,7 +14,7 @@ from pathlib import Path
 
 from mig import paths, process_names, wire
 from mig.channels.pty_queues import Overflow
-from mig.criu import hide_memory, images, imports, layout, mapped_names, options, orphans, warmup
+from mig.criu import hide_memory, images, imports, layout, mapped_names, name_caches, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_sandbox import HiddenSandbox
 from mig.criu.dump_ttys import Terminals
@@ -107,6 +107,10 @@ class _Hider:
         wanted |= {m.path for m in self._lines.values() if m.perms[3] == "s" and m.path in self._files and not m.path.startswith("/usr/")}
         return {p: [m for m in self._latest.get(p, ()) if m.path in wanted] for p in tree} if wanted else {}
 
+    def name_caches(self, tree: list[int]) -> dict[int, list[procfs.Mapping]]:
+        """Return, by PID, the mappings of a name service's caches."""
+        return {p: name_caches.among(self._latest.get(p, ())) for p in tree} if name_caches.among(self._lines.values()) else {}
+
     def hide(self, pids: list[int]) -> list[tuple[int, list[tuple[int, int]]]]:
         """Write the fake /proc files for these frozen processes, and return each one's hidden ranges."""
         self.pids = list(pids)
@@ -192,6 +196,7 @@ def _dump(
         terminals.put_back()
     dumped = time.perf_counter()
     images.for_every_criu(f"/proc/self/fd/{img_fd}")
+    name_caches.detach(Path(f"/proc/self/fd/{img_fd}"), hider.name_caches(tree), targets)
     if not sandbox.has_view:
         mapped_names.correct(Path(f"/proc/self/fd/{img_fd}"), hider.ambiguous(tree))
     for p, code in hider.code.items():

@@ -55,6 +55,7 @@ from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.mount_flags import MountFlagLayer
 from mig.homefs.special.mount_points import MountPointLayer
+from mig.homefs.special.name_caches import NameCacheLayer
 from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.pid_files import PidFileLayer
@@ -83,6 +84,7 @@ class SharedState(Protocol):
 
     root_fd: int
     max_open: int
+    is_partial: bool
     guest: Guest
     validity: CacheTimeouts
     host_cache: Policy
@@ -137,7 +139,8 @@ class Mount:
         self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying, on_close)
         self._policy, self._has_locked = server.host_cache, False
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
-        self.proxies = SocketProxies(server.services, server.offer, partial(server.ask_caller, CONNECTS))
+        is_connecting = partial(server.ask_caller, CONNECTS)
+        self.proxies = SocketProxies(server.services, server.offer, is_connecting, warn, is_replica=server.is_partial)
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
             self.in_order, self.proxies, server.database_origins, warn, server.ask_caller,
@@ -236,7 +239,7 @@ class Mount:
             self._copies, self._positions, self._borders, self._home_only, self._proc_links, self._pid_files,
             self._appends, self._truncation, self._o_path, self._watches, self._host_cache, self._open_names, self._mount_flags,
             self._write_behind, self._parts, self._access_layer if self._access_log.on else None, self._own_writes, self._reopens,
-            self._prefetch, self._readahead, self._fresh_paths, self._unhashed,
+            NameCacheLayer(self.operations), self._prefetch, self._readahead, self._fresh_paths, self._unhashed,
         ]  # fmt: skip
         for layer in innermost_first:
             if layer is not None:

@@ -48,7 +48,7 @@ class NameOperations:
                 self.in_order(answer)
 
             tid = r.pid if r.uid else 0  # the keeper cannot answer while it waits for a request of its own
-            self._proxies.found(node.id, self.nodes.get(node.id).fd, tid, heard)
+            self._proxies.found(node.id, self.nodes.get(node.id).fd, self.nodes.known_path(node.id), tid, heard)
 
         def reply() -> bytes:
             if not is_denied:

@@ -111,7 +111,7 @@ class HomeServer:
         self.database_origins: databases.Origins = {}
         self.number_owners = NumberOwners()
         self.validity = validity or CacheTimeouts()
-        self.host_cache, self._is_partial = Policy(), parts is not None
+        self.host_cache, self.is_partial = Policy(), parts is not None
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         # nodes of two mounts, and as many again for open files, sockets and duplicates
@@ -145,7 +145,7 @@ class HomeServer:
         """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
         relay.set_inheritable(False)
         self.host_cache.names = True
-        self.host_cache.opens = self.host_cache.writes = not self._is_partial
+        self.host_cache.opens = self.host_cache.writes = not self.is_partial
         args = relay, self.changes, self._wait_for_hosts, lambda: [m.renames for m in self.mounts()]
         threading.Thread(target=barrier.serve, args=args, name="barrier", daemon=True).start()
 

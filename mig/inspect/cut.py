@@ -131,7 +131,7 @@ def _other(scene: Scene, m: Member, f: OpenFile) -> Iterator[str]:
     is_same, is_open_outside = (m.pid, f.fd) in scene.same, bool(_modes(scene.rest, f.target))
     if f.socket is not None:
         has_peer_inside = f.socket.family == socket.AF_UNIX and _modes(scene.inside, f"socket:[{f.socket.peer}]")
-        if not has_peer_inside or f.socket.bound or is_open_outside:
+        if not f.socket.is_spent and (not has_peer_inside or f.socket.bound or is_open_outside):
             yield f"has a socket (descriptor {f.fd}) whose peer is not one of its own processes"
     elif f.rdev == DEV_PTMX and stat.S_ISCHR(f.mode):
         if is_same or _modes(scene.rest, f"/dev/pts/{f.tty_index}"):

@@ -33,6 +33,7 @@ class Socket:
     extra: str = ""  # kernel state that no move carries
     stalled: bool = False  # TCP: it listens, and its program does not accept a connection that waits
     alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
+    is_spent: bool = False  # unix stream: its peer has closed and nothing is unread, so it has no state to share
 
 
 @record(frozen=True)

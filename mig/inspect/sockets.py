@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import select
 import socket
 import struct
+import termios
 from collections.abc import Iterator
 
 from mig.inspect import inet
@@ -111,6 +114,14 @@ def _address(name: object) -> str:
     return str(name) if name else ""
 
 
+def _is_spent(s: socket.socket) -> bool:
+    """Return whether both directions of a stream have ended, without unread data or a pending error."""
+    poll = select.poll()
+    poll.register(s, select.POLLRDHUP)
+    has_ended = [events for _, events in poll.poll(0)] == [select.POLLRDHUP | select.POLLHUP]
+    return has_ended and not int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
+
+
 def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
     """Inspect the socket behind descriptor ``fd`` of ``pid``. Raises ``OSError`` if it is closed or access is denied."""
     ino = int(target[len("socket:[") : -1])
@@ -134,7 +145,8 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
             extra = "a peek offset (SO_PEEK_OFF)" if s.getsockopt(socket.SOL_SOCKET, SO_PEEK_OFF) >= 0 else ""
             if theirs and mine.startswith("@") and kind != socket.SOCK_DGRAM:
                 return Socket(family, kind, ino, theirs, peer=peer, alias=mine, extra=extra)
-            return Socket(family, kind, ino, mine or theirs, state == TCP_LISTEN, bool(mine), peer, extra=extra)
+            is_spent = kind == socket.SOCK_STREAM and not peer and not mine and _is_spent(s)
+            return Socket(family, kind, ino, mine or theirs, state == TCP_LISTEN, bool(mine), peer, extra=extra, is_spent=is_spent)
         try:
             listening = bool(s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
         except OSError:

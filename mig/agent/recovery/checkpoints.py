@@ -135,7 +135,7 @@ class Checkpoints:
 
     async def take(self) -> SaveResult:
         """Take a checkpoint now. Raises :class:`MigError`."""
-        async with self._one:
+        async with self._one, self._resources.externals.sssd.ended():
             try:
                 return await self._take()
             except MigError:

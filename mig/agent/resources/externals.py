@@ -16,9 +16,11 @@ import socket
 from collections.abc import Callable, Collection
 from functools import partial
 
+from mig import name_service
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets, system_log
 from mig.agent.resources.eof_gate import EofGates
+from mig.agent.resources.sssd_connections import SssdConnections
 from mig.channels import unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
@@ -79,7 +81,7 @@ class Externals:
         """See :attr:`mig.messages.home.Exit.aware`."""
         self._warn = warn
         self._late_writers = LateWriters(warn)
-        self.eof_gates = EofGates()
+        self.eof_gates, self.sssd = EofGates(), SssdConnections()
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -126,15 +128,16 @@ class Externals:
             self._ends.pop(number, None)
             self._on_closed(holders)
 
-        def refused(why: str, by_guest: bool) -> None:  # nscd answers with a descriptor, and the C library can do without
-            remedy = "a program that needs this must not leave home (mosrun -h)"
-            self.on_refused(f"its connection to {name} was ended: {why}; {remedy}", by_guest)
+        def refused(why: str, by_guest: bool) -> None:
+            if by_guest or not name_service.offers_cache(name):
+                remedy = "a program that needs this must not leave home (mosrun -h)"
+                self.on_refused(f"its connection to {name} was ended: {why}; {remedy}", by_guest)
 
         def dropped(error: int) -> None:
             what = f"it has written to {name}, which reads no more"
             self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
-        s, name = procfs.status(self.pid), name or _name(service)
+        s, name = procfs.status(self.pid), name or peer_name(service)
         # Only a new connection can be parsed from its start.
         change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
@@ -150,6 +153,7 @@ class Externals:
         """
         number = next(self._made)
         end = self._ends[number] = self._socket(number, service, [], name)
+        self.sssd.follow(end, name or peer_name(service))
         return number, end
 
     def set_deputy(self, pid: int) -> None:
@@ -412,7 +416,8 @@ def _copy(holders: list[list[int]], key: str = "") -> int:
     raise OSError(errno.EBADF, f"{key or 'its terminal'} has been closed")
 
 
-def _name(service: socket.socket) -> str:
+def peer_name(service: socket.socket) -> str:
+    """Return the address of the service that a socket is connected to, as messages show it."""
     with contextlib.suppress(OSError):  # it has ended
         return os.fsdecode(service.getpeername()).replace("\0", "@") or "another program"
     return "another program"

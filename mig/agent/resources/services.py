@@ -11,10 +11,12 @@ import asyncio
 import logging
 import os
 import socket
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from mig import wire
+from mig import name_service, wire
 from mig.agent.resources import system_log
+from mig.agent.resources.externals import Externals, peer_name
 from mig.kernel import libc, procfs
 from mig.messages.file_server import Service, ServiceFile
 from mig.messages.home import Hello, Reached
@@ -22,7 +24,6 @@ from mig.tasks import Tasks
 
 if TYPE_CHECKING:
     from mig.agent.deputy_handle import DeputyHandle
-    from mig.agent.resources.externals import Externals
     from mig.agent.resources.fileserver_link import FileServerLink
 
 log = logging.getLogger(__name__)
@@ -32,10 +33,13 @@ _RETRY_S = 0.01
 
 
 class Services:
-    """Connects to services through the ``deputy``, and adds the connections to the guest's ``externals``."""
+    """Connects to services through the ``deputy``, and adds the connections to the guest's ``externals``.
 
-    def __init__(self, deputy: DeputyHandle, externals: Externals) -> None:
-        self._deputy, self._externals = deputy, externals
+    ``on_contact`` is called for each connection that may have effects, which excludes those to a name service.
+    """
+
+    def __init__(self, deputy: DeputyHandle, externals: Externals, on_contact: Callable[[], None]) -> None:
+        self._deputy, self._externals, self._on_contact = deputy, externals, on_contact
         self._tasks = Tasks()
         self._reported = ""
 
@@ -59,6 +63,8 @@ class Services:
             self._report(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
             connection.close()
             return
+        if not name_service.is_socket(name or peer_name(service)):
+            self._on_contact()
         made, end = self._externals.adopt(service, name)
         try:
             await wire.asend(connection, **Reached(id=made).to_map())

@@ -128,7 +128,7 @@ class Parts:
 
     async def inspect(self, pid: int) -> ProcessFacts:
         """Return the facts of child ``pid``, with the reasons against splitting it off. Changes nothing."""
-        async with self._turn:
+        async with self._turn, self._resources.externals.sssd.ended():
             try:
                 return (await self._ask(pid, dry_run=True)).facts
             except MigError as e:
@@ -143,7 +143,7 @@ class Parts:
         listening = asyncio.ensure_future(s.listen())
         try:
             await reply(split.Accepted())
-            async with self._turn:
+            async with self._turn, self._resources.externals.sssd.ended():
                 outcome = await self._split_off(s)
             if outcome is not None and outcome.ok:
                 self._guest.tasks.spawn(self._list_until_ended(s))

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from mig import wire
+from mig import name_service, wire
 from mig.checkpoints.disk import CheckpointDir
 from mig.checkpoints.home_files import user_of
 from mig.errors import MigError
@@ -45,6 +45,7 @@ _COMMON = (
     "/tmp", "/dev/shm", "/bin/sh", "/lib64/ld-linux-x86-64.so.2", "/etc/ld.so.cache", "/etc/alternatives", "/sys/fs/selinux",
     "/sys/fs/cgroup/cpu.max", "/sys/devices/system/cpu/online", "/sys/devices/system/cpu/possible",
     "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/lib/locale/C.utf8/LC_MESSAGES", "/usr/share/locale", "/etc/selinux",
+    *name_service.PATHS,
 )  # fmt: skip
 """Paths that exec, glibc, libselinux and common runtimes use.  A job that first does so after a takeover would wait until home is back."""
 

@@ -9,6 +9,7 @@ So the lookup of a forbidden socket fails with EACCES if its thread is connectin
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import os
@@ -19,8 +20,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from mig import name_service
 from mig.channels.desktop import WAYLAND
 from mig.inspect.sockets import UnixDiag
+from mig.os_errors import suppress_unless_shortage
 
 MOST = 512
 """Maximum number of proxy sockets on one host; the oldest are closed first."""
@@ -74,22 +77,37 @@ class _Name:
 class SocketProxies:
     """The proxy sockets on one host."""
 
-    def __init__(self, files: ServiceFiles, offer: Offer, is_connecting: Callable[[int, int, Callable[[bool], None]], None]) -> None:
-        """``is_connecting`` sends the query :data:`mig.homefs.callers.CONNECTS`."""
+    def __init__(
+        self, files: ServiceFiles, offer: Offer, is_connecting: Callable[[int, int, Callable[[bool], None]], None],
+        warn: Callable[[str], None], *, is_replica: bool,
+    ) -> None:  # fmt: skip
+        """``is_connecting`` sends the query :data:`mig.homefs.callers.CONNECTS`.
+
+        ``is_replica``: the files are a guard's copy of home's, whose sockets have no service. This node's name services stand in.
+        """
         self._files, self._offer, self._is_connecting = files, offer, is_connecting
+        self._warn, self._is_replica, self._missing = warn, is_replica, set[str]()
         self._names: dict[int, _Name] = {}  # by node
         self._lock = threading.Lock()
 
-    def found(self, node: int, fd: int, tid: int, then: Callable[[bool], None]) -> None:
+    def found(self, node: int, fd: int, path: str, tid: int, then: Callable[[bool], None]) -> None:
         """Update the proxy for a socket that the guest's thread ``tid`` has looked up, and tell ``then`` whether to fail with EACCES.
 
         Our thread must have the guest's credentials.  With ``tid`` 0 the lookup is not the guest's own.
         """
-        try:
-            kind, done = _answers(fd), partial(then, False)
-        except PermissionError:
-            kind, done = 0, partial(self._is_connecting, tid, 0, then) if tid else partial(then, False)
-        self._update(node, fd, kind, done)
+        is_ours = self._is_replica and name_service.is_socket(path)
+        with contextlib.ExitStack() as opened:
+            if is_ours:
+                with suppress_unless_shortage():
+                    opened.callback(os.close, fd := os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+            try:
+                kind, done = _answers(fd), partial(then, False)
+            except PermissionError:
+                kind, done = 0, partial(self._is_connecting, tid, 0, then) if tid else partial(then, False)
+            if is_ours and tid and not kind and name_service.is_directory_service(path) and path not in self._missing:
+                self._missing.add(path)
+                self._warn(f"its guard has no name service at {path}, so it may have taken users or groups for unknown; check its results")
+            self._update(node, fd, kind, done)
 
     def _update(self, node: int, fd: int, kind: int, then: Callable[[], None]) -> None:
         with self._lock:

@@ -37,6 +37,7 @@ TREES = (
     ),
     Tree("prometheus", ("prometheus",), ("prometheus", "promtool"), "the tests of metrics", "thorough"),
     *(Tree("haproxy", ("haproxy",), ("haproxy",), "the benchmark", group) for group in ("bench", "soak")),
+    Tree("sssd", ("sssd-proxy", "libnss-sss", "libnss-extrausers", "nscd"), (), "the tests of name services", "thorough"),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
     Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm"),
     Tree(
