@@ -49,22 +49,20 @@ class Scanner:
 
     def __init__(self) -> None:
         self.known: set[int] = set()
-        """The inode numbers of such files."""
+        """The inode numbers that such files have had. A later file may have got one of them."""
         self._searched: set[tuple[str, int, str]] = set()
 
     def find(self, pid: int, *, searches: bool) -> str:
-        """Return the path of such a file in the process, or "". With ``searches``, read those that are not known from its memory."""
+        """Return the path of such a file in the process's memory, or "". Without ``searches``, only the :attr:`known` ones count."""
         environment = procfs.environment(pid)
         for key, mappings in _files(pid).items():
-            if is_exempt(key[2], environment):
+            if is_exempt(key[2], environment) or not (key[1] in self.known or (searches and key not in self._searched)):
                 continue
-            if searches and key[1] not in self.known and key not in self._searched:
-                if _asks(pid, mappings):
-                    self.known.add(key[1])
-                elif "w" in mappings[-1].perms:  # else it may not be loaded completely
-                    self._searched.add(key)
-            if key[1] in self.known:
+            if _asks(pid, mappings):
+                self.known.add(key[1])
                 return key[2]
+            if "w" in mappings[-1].perms:  # else it may not be loaded completely
+                self._searched.add(key)
         return ""
 
     def find_at_exec(self, pid: int) -> str:

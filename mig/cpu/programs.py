@@ -10,7 +10,6 @@ import functools
 import os
 import struct
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 
 from mig.cpu.features import NOTHING, Abilities
 from mig.kernel import procfs
@@ -80,14 +79,14 @@ def _code(pid: int) -> frozenset[int]:
 
 def _declared(pid: int) -> Abilities | None:
     try:
-        environment = b"\0" + procfs.read(f"/proc/{pid}/environ")
-        text = environment.partition(f"\0{TOLD}=".encode())[2].partition(b"\0")[0].decode(errors="replace")
-        declared = Abilities.from_text(text)
-        return declared if declared is not None and _has_linker(pid) else None
+        entries = (entry.partition(b"=") for entry in procfs.environment(pid))
+        declared = Abilities.from_text(next((text for name, _, text in entries if name == TOLD.encode()), b"").decode(errors="replace"))
+        return declared if declared is not None and has_linker(pid) else None
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
 
 
-def _has_linker(pid: int) -> bool:
-    auxv = Path(f"/proc/{pid}/auxv").read_bytes()
+def has_linker(pid: int) -> bool:
+    """Return whether the process's program is dynamically linked. Raises ``FileNotFoundError`` or ``ProcessLookupError``."""
+    auxv = procfs.read(f"/proc/{procfs.live_thread(pid)}/auxv")
     return any(kind == _AT_BASE and value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]))

@@ -105,6 +105,27 @@ def test_a_library_that_is_loaded_after_the_count_never_sees_further_cpus(own_la
         assert (r.stdout, r.stderr) == (f"{ALL}\n[0]\n" * 4, "")
 
 
+def test_a_static_program_is_confined_when_it_loads_such_a_library(own_lab: Labs) -> None:
+    lab = pool(own_lab, "n1")
+    source = f"""#define _GNU_SOURCE
+        #include <dlfcn.h>
+        #include <sched.h>
+        int main(void) {{ cpu_set_t s; return !dlopen("{LIBRARY}", RTLD_NOW) || sched_getaffinity(0, sizeof s, &s) ? 0 : CPU_COUNT(&s); }}
+    """
+    lab.run("n1", "gcc -static -xc -o /var/tmp/loads -", input=source, check=True)
+    r = lab.run("n1", [*ON_N2, "/var/tmp/loads"], 1000)
+    assert (r.returncode, r.stderr) == (1, "")
+
+
+def test_another_program_with_the_inode_number_of_such_a_file_is_not_confined(own_lab: Labs) -> None:
+    lab = pool(own_lab, "n1")
+    lab.run("n1", ["chown", "1000", PROGRAM], check=True)
+    with servant(lab, wrapper=ON_N2) as s:
+        s.do(f"subprocess.run([{PROGRAM!r}], input=b'', stdout=-3); subprocess.run(['cp', '/bin/sleep', {PROGRAM!r}], check=True)")
+        s.do(f"other = subprocess.Popen([{PROGRAM!r}, '3']); other.wait()")  # long enough for the periodic check
+        assert (s.end(), s.last_words()) == (0, "")
+
+
 def test_a_process_that_only_reads_such_a_file_or_is_declared_is_not_confined(own_lab: Labs) -> None:
     with servant(lab := pool(own_lab, "n1"), wrapper=ON_N2) as s:
         assert s.ask(f"len(open({LIBRARY!r}, 'rb').read()) and {MASK}") == ALL

@@ -12,7 +12,7 @@ from tests.faults.conftest import HOME
 from tests.support.faults.checkpointed_job import Surviving
 from tests.support.faults.guarded_job import GUARD, Guarded
 from tests.support.lab import name_services, split
-from tests.support.lab.helpers import migrate, servant, where
+from tests.support.lab.helpers import GUESTS, migrate, servant, where
 
 pytestmark = pytest.mark.thorough
 
@@ -94,6 +94,21 @@ def test_a_process_moves_with_a_cache_that_was_deleted_and_that_others_still_map
         guest.move("n3")
         assert guest.ask(NAMES.format(2000, 2003)) == names(2000, 2003)
         assert (guest.end(), guest.last_words()) == (0, "")
+
+
+@pytest.mark.parametrize(("mode", "wrapper"), [("full", ()), ("pre-copy-only", ("bwrap", "--dev-bind", "/", "/"))])
+def test_a_tree_moves_with_both_caches(site: Site, mode: str, wrapper: tuple[str, ...]) -> None:
+    lab = site.lab
+    with servant(lab, wrapper=wrapper) as guest:
+        guest.do((GUESTS / "splittable.py").read_text())
+        guest.do("import ctypes, grp, pwd; grp.getgrgid(2000); data = bytearray(os.urandom(9 << 20)); digest = hash(bytes(data))")
+        name_services.start_nscd(lab, HOME)
+        guest.do("pwd.getpwuid(2000)")
+        assert sorted(guest.ask(MAPPED)) == ["/var/cache/nscd/passwd", "/var/lib/sss/mc/group"]
+        child = guest.ask("start()")
+        migrate(lab, guest.ask("os.getpid()"), "n2", mode=mode)
+        looks_up = "[pwd.getpwuid(2001).pw_name, grp.getgrgid(2001).gr_name, hash(bytes(data)) == digest]"
+        assert guest.ask(f"{looks_up}, ask({child}, {looks_up!r}), {MAPPED}") == (["u2001", "g2001", True], ["u2001", "g2001", True], [])
 
 
 def test_a_backup_program_still_reads_the_cache(site: Site) -> None:

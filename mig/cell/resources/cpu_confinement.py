@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterable
 
 from mig import losses
-from mig.cpu import numbers
+from mig.cpu import numbers, programs
 from mig.criu.process_attrs import Settings
 from mig.kernel import procfs
 from mig.messages.home import Notice
@@ -92,8 +92,8 @@ class CpuConfinement:
     def _confine_loader(self, pid: int, call: procfs.Syscall, path: str, homes: int) -> None:
         if call.nr in _ENVIRONMENT_AT:
             environment = _read_strings(pid, call.args[_ENVIRONMENT_AT[call.nr]])
-        elif any(m.start <= call.pc < m.end and _LOADER.fullmatch(m.path) for m in procfs.maps(pid)):
-            environment = procfs.environment(pid)
+        elif not programs.has_linker(pid) or any(m.start <= call.pc < m.end and _LOADER.fullmatch(m.path) for m in procfs.maps(pid)):
+            environment = procfs.environment(pid)  # a static program has its own dlopen
         else:  # it copies or links the file
             return
         if not numbers.is_exempt(path, environment):
