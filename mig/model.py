@@ -129,6 +129,12 @@ class External(Mapped):
     mirrored: bool = False  # input pipe of a guest with semaphores at home (mig.channels.mirror)
     two_way: bool = False  # pipe: the write end of one that the tree reads too; where both are one pipe, its key is the twin_key
     paged: bool = False  # output pipe: its reader is a pager, such as less
+    is_log: bool = False  # socket: to the system log (mig.channels.logs)
+
+    @property
+    def is_service(self) -> bool:
+        """Whether it is a connection to a service whose state no restart can roll back."""
+        return self.kind == "socket" and not self.is_log
 
     @property
     def carries_results(self) -> bool:

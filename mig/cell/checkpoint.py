@@ -122,11 +122,12 @@ class CheckpointSource(HostSource):
             task.cancel()
 
     async def _look(self) -> ProcessFacts:
+        await self.keeper.services.claim_datagrams()
         now = await look(self.keeper)
         reasons = [*now.reasons, *await self.storage_obstacles(now)]
         if now.connected:
             await self.keeper.network.join()
-        if any(e.kind == "socket" for e in now.externals):
+        if any(e.is_service for e in now.externals):
             reasons.append("it is connected to a service at home, which cannot be rolled back")
         if reasons:
             raise CannotMove(f"no checkpoint can be taken of {now.comm} ({now.pid})", reasons=reasons)

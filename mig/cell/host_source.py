@@ -319,15 +319,17 @@ class HostSource(SourceBase):
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`Freezer._not_now`."""
-        known = {e.id for e in self.facts.externals}
-        new = self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
-        why = super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
-        if not why and self.store and (found := internal.external(self.inet.values())):
+        if why := super()._not_now(waiting, diag):
+            return why
+        self.proxies.hang_up_closed(self.targets, but=(known := {e.id for e in self.facts.externals}))
+        if self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals):
+            return "it has been connecting to services at home"
+        if self.store and (found := internal.external(self.inet.values())):
             return f"it has had {min(found)}"
         may_wait = not self._counts_packets and self.wanted[0] != LEAVING and self.keeper.network.used
-        if not why and may_wait and (closed := inet.undelivered(self.pid)):
+        if may_wait and (closed := inet.undelivered(self.pid)):
             return f"it has had a closed connection to {closed[0].remote[0]} whose data has not all arrived, and {self._older_home()}"
-        return why
+        return ""
 
     def _older_home(self) -> str:
         return f"its home {self.keeper.home.name} runs an older version, which would not wait for that data"

@@ -98,10 +98,10 @@ async def look(keeper: Host) -> ProcessFacts:
         if not now.passing and (now.reasons or not any(has_overlooked_pipe(keeper, now) for _ in range(3))):
             break
         await asyncio.sleep(random.uniform(0.01, 0.05))
-    of_home = {e.id: e for e in then.externals}
+    of_home = {e.id: e for e in (*then.externals, *keeper.proxies.externals)}
     for e in now.externals:
         if (home := of_home.get(e.id)) is not None:
-            e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
+            e.shared, e.holders, e.x11, e.is_log = home.shared, home.holders, home.x11, home.is_log
             e.mirrored, e.two_way, e.paged = home.mirrored, home.two_way, home.paged
     pid, ppid = (then.pid, then.ppid if keeper.guest.has_parent else 1) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(

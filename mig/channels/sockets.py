@@ -78,6 +78,7 @@ class SocketEnd:
     * ``on_dropped(errno)``: data is dropped, because our peer has shut down its reading or closed its datagram socket. Called once.
     * ``reconnect()``: connects the datagram socket to its closed peer's successor. If it returns False, the data is dropped without
       ``on_dropped``. May raise ``OSError``.
+    * ``is_log``: the socket is never shut down, because others or a restarted guest may still write to it (:mod:`mig.channels.logs`).
     * ``change``: a filter for each chunk that is written to the socket.
     * ``barrier``: what each chunk that is read from the socket must pass.
     """
@@ -93,10 +94,11 @@ class SocketEnd:
         on_reset: Callable[[], None] = _nothing,
         on_dropped: Callable[[int], None] = _nothing,
         reconnect: Callable[[], bool] | None = None,
+        is_log: bool = False,
         change: Callable[[bytes], bytes] = bytes,
         barrier: Barrier | None = None,
     ) -> None:
-        self.end, self.closed = end, False
+        self.end, self.closed, self.is_log = end, False, is_log
         self.passed = 0
         """Bytes that have been forwarded, in both directions together."""
         self.on_read: Callable[[bytes], None] = _nothing
@@ -371,7 +373,7 @@ class SocketEnd:
                 self._on_reset()
             self._close_end()
             self._on_closed()
-        elif self._remote_eof:
+        elif self._remote_eof and not self.is_log:
             try:
                 self.end.shutdown(socket.SHUT_WR)
             except OSError as e:
@@ -452,8 +454,9 @@ class SocketEnd:
 
     def break_off(self) -> None:
         """Abort a connection whose two peers no longer agree on its state. The other end notices when it is next attached."""
-        with contextlib.suppress(OSError):
-            self.end.shutdown(socket.SHUT_RDWR)  # others may hold it, too
+        if not self.is_log:
+            with contextlib.suppress(OSError):
+                self.end.shutdown(socket.SHUT_RDWR)  # others may hold it, too
         self.close()
         self._on_closed()
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from mig.homefs import protocol as p
+from mig.homefs.arrival import Arrival
 from mig.homefs.nodes import NodeTable
 from mig.homefs.request import Deferred, InOrder, Request
 from mig.homefs.special import private_mounts
@@ -23,6 +24,7 @@ class NameOperations:
     def __init__(
         self, nodes: NodeTable, synthetic: SyntheticFiles, in_order: InOrder, proxies: SocketProxies, warn: Callable[[str], None]
     ) -> None:
+        self.arrival = Arrival()
         self.nodes, self.synthetic, self.in_order, self._proxies = nodes, synthetic, in_order, proxies
         self.warn = warn  # tells the guest's user
         self._private: set[tuple[int, bytes]] = set()  # the mount points of which it has been warned
@@ -37,7 +39,7 @@ class NameOperations:
         node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
         if node is not None and node.regular:
             self.nodes.entry_credit.earn(r.node, name)
-        if node is None or not node.socket:
+        if node is None or not node.socket or self.arrival.is_keepers(r.uid):  # the offer could reach the previous keeper
             return entry
         is_denied = False
 

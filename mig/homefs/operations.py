@@ -16,7 +16,6 @@ from functools import cache, partial
 
 from mig.homefs import directories, headroom, ioctls, threads
 from mig.homefs import protocol as p
-from mig.homefs.arrival import Arrival
 from mig.homefs.callers import AskCaller
 from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.file_state import CacheMode
@@ -71,7 +70,6 @@ class Operations(NameOperations):
         self.handles, self.locks, self._mapped = handles, locks, mapped
         self._sharing, self._invalidate, self._is_cached = sharing, drop, kept
         self._ahead: dict[int, Version | None] = {}
-        self.arrival = Arrival()
         self.databases = Databases(origins, self.arrival, warn)
         self._getcpu_files = GetcpuFiles(self.arrival, ask, in_order)
         self._has_warned, self._warn_once = False, cache(warn)
@@ -297,6 +295,7 @@ class Operations(NameOperations):
         if node.is_remote:
             node.user = syscalls.file_ids()
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
+        self.arrival.has_opened = True
         if self.arrival.is_restoring(r.uid):
             opened.is_restored, opened.is_renumbered = self.arrival.is_surely_restoring(r.uid), self.arrival.is_renumbered
             if self.arrival.is_leaving_home(r.uid):

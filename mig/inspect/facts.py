@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from mig.channels import logs
 from mig.channels.desktop import X11
 from mig.cpu import features, programs
 from mig.inspect import device_users, own_sockets, process, rights, sandbox, sandbox_survey, sockets, sysv, unreachable
@@ -343,9 +344,12 @@ def _services(scene: TreeSnapshot, known: dict[str, int], free_id: int) -> list[
                 holders.setdefault(f.target, []).append([m.pid, f.fd])
                 ends[f.target] = f.socket
     return [
-        External(known.get(t, free_id + n), "socket", t, "rw", holders[t], type=s.type, x11=not scene.guest and bool(X11.search(s.where)))
+        External(
+            known.get(t, free_id + n), "socket", t, "rw", holders[t], type=s.type, x11=not scene.guest and bool(X11.search(s.where)),
+            is_log=not scene.guest and logs.is_log(s.where, s.type),
+        )
         for n, (t, s) in enumerate(ends.items())
-    ]
+    ]  # fmt: skip
 
 
 def _distinct(shared: list[SharedFile]) -> list[SharedFile]:

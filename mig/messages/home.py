@@ -32,6 +32,8 @@ class Reached(Message, op="reached", by="the agent"):
 
     id: int
     """The ID of the new channel."""
+    is_log: bool | None = None
+    """Whether the service is the system log (:mod:`mig.channels.logs`)."""
 
 
 @record(frozen=True, kw_only=True)

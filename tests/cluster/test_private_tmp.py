@@ -54,10 +54,10 @@ def test_a_service_with_private_tmp_moves(machine: Booted, unit: str) -> None:
     machine.sh(f"install -d -o {USER} /srv/{unit}; touch /tmp/hidden")
     (directory := machine.lab.path("n1", f"/srv/{unit}")).joinpath("script").write_text(JOB)
     settings: tuple[str, ...] = ("PrivateTmp=yes", f"SyslogIdentifier={unit}", f"WorkingDirectory=/srv/{unit}", *UNITS[unit].split())
-    has_log = unit != "plain"  # a connection to the journal prevents checkpoints
+    has_log = unit != "plain"
     settings += (f"StandardOutput=append:/var/log/{unit}",) * has_log
     machine.run("systemd-run", "-q", f"--unit={unit}", *(f"--property={s}" for s in settings), "sh", "script")
-    check_route(machine.lab, directory, lambda argv: machine.run(*argv), ("n2", "home", "n2"), saves=has_log)
+    check_route(machine.lab, directory, lambda argv: machine.run(*argv), ("n2", "home", "n2"))
     machine.wait_for("ExecMainStatus", "37", unit)
     output = f"cat /var/log/{unit}" if has_log else f"journalctl -o cat -t {unit}"
     machine.lab.wait_for(lambda: machine.sh(output) == "done", "its output")

@@ -167,6 +167,7 @@ def test_what_a_guest_logs_is_in_homes_log(lab: Any, service: Servant, guest: Se
         ("/dev/log", "n2 open stop lose"),
         ("/tmp/services/log", "n2 log restart log n3 log restart log home restart log"),
         ("/tmp/services/log", "n2 log forbid lose"),
+        ("/dev/log", "log n2 close n3 log n2 close log home log"),
     ],
 )
 def test_syslog_outlasts_a_restart_of_the_logger(lab: Any, service: Servant, path: str, steps: str) -> None:
@@ -182,6 +183,8 @@ def test_syslog_outlasts_a_restart_of_the_logger(lab: Any, service: Servant, pat
                 service.do(loggers[step])
             elif step == "open":
                 guest.do("syslog.openlog('guest', syslog.LOG_NDELAY)")
+            elif step == "close":
+                guest.do("syslog.closelog()")
             elif step in ("log", "lose"):
                 guest.do(f"syslog.syslog('line {n}')")
                 assert step == "lose" or service.ask("d.recv(100)").endswith(b"line %d" % n)

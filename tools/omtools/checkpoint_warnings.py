@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import socket
 import stat
 from collections.abc import Iterator
+
+from mig.channels import logs
 
 _NAMES = {0: "its input", 1: "its output", 2: "its error output"}
 _HARMLESS = {os.makedev(1, minor) for minor in (3, 5, 7)}  # null, zero, full
@@ -30,10 +33,16 @@ def _descriptors(pid: int) -> Iterator[tuple[int, os.stat_result]]:
                 yield fd, os.stat(f"/proc/{pid}/fd/{fd}")
 
 
+def _is_log(fd: int) -> bool:
+    with socket.socket(fileno=os.dup(fd)) as s, contextlib.suppress(OSError):  # it is not connected
+        return s.family == socket.AF_UNIX and logs.is_log(os.fsdecode(s.getpeername()), s.type)
+    return False
+
+
 def _limitation(fd: int, st: os.stat_result, *, shared: bool) -> str:
     path, access = os.readlink(f"/proc/self/fd/{fd}"), fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
     match stat.S_IFMT(st.st_mode):
-        case stat.S_IFSOCK:
+        case stat.S_IFSOCK if not _is_log(fd):
             return "a socket: no checkpoint is taken until it has closed that; give it a file or a pipe"
         case stat.S_IFIFO if access != os.O_WRONLY:
             return "a pipe: if this machine is restarted, the rest of that is lost, and the job waits for it; give it a file"

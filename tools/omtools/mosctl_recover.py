@@ -196,7 +196,7 @@ def _becomes_deputy(pid: int) -> bool:
 
 
 def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[Pump], int]:
-    """Create a replacement descriptor for each pipe and terminal that the job had.
+    """Create a replacement descriptor for each pipe, terminal and connection to the system log that the job had.
 
     Return the descriptors by id, the threads that copy data between them and mosctl's own, and the pty that was created because mosctl
     has no terminal (-1 if none).
@@ -214,7 +214,10 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[Pump], int]
                 pumps.append(Pump(master, os.dup(1), "output"))
             ends[int(need["id"])] = own
             continue
-        r, w = os.pipe()
+        if need.get("type") == socket.SOCK_DGRAM:
+            ends[int(need["id"])] = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()  # its agent connects it to /dev/log
+            continue
+        r, w = _journal_stream() if need["kind"] == "socket" else os.pipe()
         if need["dir"] == "r":
             ends[int(need["id"])] = r
             if need.get("ended"):  # the checkpoint has all of it
@@ -226,6 +229,13 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[Pump], int]
             ends[int(need["id"])] = w
             pumps.append(Pump(r, os.dup(own if own is not None else 1), "output"))
     return ends, pumps, terminal
+
+
+def _journal_stream() -> tuple[int, int]:
+    """Return the reader's and the writer's end of a connection that carries data in one direction, as one to the journal does."""
+    reader, writer = socket.socketpair()
+    reader.shutdown(socket.SHUT_WR)
+    return reader.detach(), writer.detach()
 
 
 def _wait(pid: int, pumps: list[Pump]) -> int:

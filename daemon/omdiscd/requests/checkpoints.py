@@ -257,5 +257,6 @@ def find_own(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
 def _needs(facts: ProcessFacts) -> list[dict[str, object]]:
     return [
         {"id": e.id, "kind": e.kind, "dir": e.dir, "fds": sorted(fd for pid, fd in e.holders if pid == facts.pid), "ended": e.ended}
+        | ({"type": e.type} if e.kind == "socket" else {})
         for e in facts.externals
     ]

@@ -23,7 +23,7 @@ NUMBER = 0
 def is_restorable(source: HomeSource) -> bool:
     """Return whether the images of this move are the whole job, and nothing in them depends on a peer that cannot be rolled back."""
     facts = source.facts
-    has_peers = facts.connected or facts.semaphores or any(e.kind == "socket" for e in facts.externals)
+    has_peers = facts.connected or facts.semaphores or any(e.is_service for e in facts.externals)
     return source.carrier.mode == "full" and not (has_peers or source.has_links)
 
 

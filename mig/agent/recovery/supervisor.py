@@ -283,6 +283,8 @@ class Supervisor:
             repeats = "it was connected to the network or a service after its checkpoint, and may have repeated its requests or lost input"
             text += f"; {repeats}"
             self._warn(f"it was restarted; {repeats}")
+        elif self._resources.externals.service_marks.repeats_log:
+            self._warn("it was restarted, so the system log has some of its lines twice")
         await g.event("recover", "stored", reason=text, total_ms=round((time.monotonic() - began) * 1e3, 1), **{"from": where})
         await g.watchers.changed()
 

@@ -20,8 +20,9 @@ from mig import name_service
 from mig.agent.listener import KeeperListener
 from mig.agent.resources import private_offsets, system_log
 from mig.agent.resources.eof_gate import EofGates
+from mig.agent.resources.service_marks import ServiceMarks
 from mig.agent.resources.sssd_connections import SssdConnections
-from mig.channels import unread_input
+from mig.channels import logs, unread_input
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_input import HomeInput
 from mig.channels.home_output import HomeOutput
@@ -73,7 +74,7 @@ class Externals:
         self._files: dict[int, int] = {}  # index of a shared file -> our copy of its descriptor
         self._left_at: dict[int, int] = {}
         self._private: list[procfs.Descriptor] = []
-        self._passed: dict[int, dict[int, int]] = {}  # bytes transferred, by mark and service connection
+        self.service_marks = ServiceMarks()
         self.semaphores = HomeSemaphores(self)
         self.unaware: dict[int, bool] = {}
         """See :attr:`mig.messages.home.Exit.unaware`."""
@@ -86,6 +87,7 @@ class Externals:
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
         self.close()
+        self._made = itertools.count(max([next(self._made), *(e.id + 1 for e in facts.externals)]))  # a checkpoint has such IDs too
         try:
             for e in facts.externals:
                 self._ends[e.id] = self._open(e)
@@ -100,7 +102,7 @@ class Externals:
 
     def _open(self, e: External) -> HomePipe | HomeTerminal | SocketEnd:
         if e.kind == "socket":
-            return self._socket(e.id, socket.socket(fileno=_copy(e.holders, e.key)), e.holders)
+            return self._socket(e.id, socket.socket(fileno=_copy(e.holders, e.key)), e.holders, is_log=e.is_log)
         differs = partial(self._on_differs, e.id)
         if e.kind == "tty":
             # a process may hold no descriptor of its controlling terminal
@@ -123,7 +125,7 @@ class Externals:
             on_differs=differs,
         )
 
-    def _socket(self, number: int, service: socket.socket, holders: list[list[int]], name: str = "") -> SocketEnd:
+    def _socket(self, number: int, service: socket.socket, holders: list[list[int]], name: str = "", *, is_log: bool = False) -> SocketEnd:
         def closed() -> None:
             self._ends.pop(number, None)
             self._on_closed(holders)
@@ -137,13 +139,14 @@ class Externals:
             what = f"it has written to {name}, which reads no more"
             self.on_refused(f"{what}; at home it would have got {errno.errorcode[error]}, so check its results", True)
 
-        s, name = procfs.status(self.pid), name or peer_name(service)
+        s, name = procfs.status(self.pid), logs.SYSLOG if is_log and service.type == socket.SOCK_DGRAM else name or peer_name(service)
         # Only a new connection can be parsed from its start.
         change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
         return SocketEnd(
             service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused, on_dropped=dropped,
             reconnect=(lambda: system_log.reconnect(service, self.pid)) if system_log.is_logger(name, service.type) else None,
+            is_log=is_log or logs.is_log(name, service.type),
         )  # fmt: skip
 
     def adopt(self, service: socket.socket, name: str = "") -> tuple[int, SocketEnd]:
@@ -282,17 +285,17 @@ class Externals:
         """
         for end in self._marked():
             end.mark(number)
-        self._passed[number] = {i: end.passed for i, end in self._ends.items() if isinstance(end, SocketEnd)}
+        self.service_marks.mark(number, self._services())
 
     def forget(self, before: int) -> None:
         """Drop the marks with numbers below ``before``. With -1, drop all marks and stop logging."""
         for end in self._marked():
             end.forget(before)
-        self._passed = {n: passed for n, passed in self._passed.items() if n >= before >= 0}
+        self.service_marks.forget(before)
 
     def check(self, to: int) -> None:
         """Raise :class:`MoveFailed` if :meth:`rewind` could not return to this mark."""
-        if to not in self._passed:
+        if to not in self.service_marks:
             raise MoveFailed(f"nothing is known of the guest's pipes and terminals since checkpoint {to}")
         if not all(end.has(to) for end in self._marked()):
             raise MoveFailed(f"the guest has read more since checkpoint {to} than could be kept")
@@ -306,17 +309,13 @@ class Externals:
         self.check(to)
         for end in self._marked():
             end.rewind(to)
-        self._break_off(self._passed[to])
-        self._passed = {n: passed for n, passed in self._passed.items() if n <= to}
+        self.service_marks.rewind(to, self._services(), self._reopen_log)
 
-    def _break_off(self, then: dict[int, int]) -> None:
-        """Close each service connection that was made or used after the mark. ``then``: the bytes that each had transferred at the mark."""
-        for i, end in list(self._ends.items()):
-            if isinstance(end, SocketEnd):
-                if end.passed == then.get(i):
-                    end.detach()
-                else:
-                    end.break_off()
+    def _reopen_log(self, number: int, service: socket.socket) -> None:
+        self._ends[number] = self._socket(number, service, [], is_log=True)
+
+    def _services(self) -> dict[int, SocketEnd]:
+        return {i: end for i, end in self._ends.items() if isinstance(end, SocketEnd)}
 
     def _marked(self) -> list[HomePipe | HomeTerminal]:
         return [end for end in self._ends.values() if not isinstance(end, SocketEnd)]
@@ -392,7 +391,7 @@ class Externals:
         self._ends.clear()
         self.terminal = None
         self._files.clear()
-        self._passed.clear()
+        self.service_marks.forget(-1)
 
 
 _CLOSED = (errno.ESRCH, errno.EBADF)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from mig import name_service, wire
 from mig.agent.resources import system_log
 from mig.agent.resources.externals import Externals, peer_name
+from mig.channels import logs
 from mig.kernel import libc, procfs
 from mig.messages.file_server import Service, ServiceFile
 from mig.messages.home import Hello, Reached
@@ -67,7 +68,7 @@ class Services:
             self._on_contact()
         made, end = self._externals.adopt(service, name)
         try:
-            await wire.asend(connection, **Reached(id=made).to_map())
+            await wire.asend(connection, **Reached(id=made, is_log=end.is_log or None).to_map())
         except OSError:
             pass  # the attached end will notice
         end.attach(connection)
@@ -97,7 +98,7 @@ class Services:
         except OSError as e:
             e.filename = os.readlink(f"/proc/self/fd/{file}")
             if isinstance(e, ConnectionRefusedError) and system_log.is_logger(e.filename.removesuffix(" (deleted)"), kind):
-                return socket.socket(socket.AF_UNIX, kind), system_log.PATH  # the first datagram connects it to the next logger
+                return socket.socket(socket.AF_UNIX, kind), logs.SYSLOG  # the first datagram connects it to the next logger
             raise
         finally:
             os.close(file)

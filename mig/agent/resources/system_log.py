@@ -12,17 +12,15 @@ import os
 import socket
 from contextlib import ExitStack
 
+from mig.channels.logs import JOURNALS_SYSLOG, SYSLOG
 from mig.kernel import procfs, syscalls
 
 log = logging.getLogger(__name__)
 
-PATH = "/dev/log"
-_JOURNAL = "/run/systemd/journal/dev-log"  # the link to it may be gone while its unit is stopped
-
 
 def is_logger(name: str, kind: int) -> bool:
     """Return whether a socket with this address and type is the one that syslog(3) uses."""
-    return kind == socket.SOCK_DGRAM and name in (PATH, _JOURNAL, os.path.realpath(PATH))
+    return kind == socket.SOCK_DGRAM and name in (SYSLOG, JOURNALS_SYSLOG, os.path.realpath(SYSLOG))  # the link may be gone
 
 
 def reconnect(s: socket.socket, pid: int) -> bool:
@@ -35,7 +33,7 @@ def reconnect(s: socket.socket, pid: int) -> bool:
         stack.callback(os.close, root := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC))
         stack.enter_context(syscalls.with_file_ids((status.uids[3], status.gids[3], status.groups)))
         try:
-            stack.callback(os.close, file := syscalls.open_in_root(root, PATH, os.O_PATH | os.O_CLOEXEC))
+            stack.callback(os.close, file := syscalls.open_in_root(root, SYSLOG, os.O_PATH | os.O_CLOEXEC))
             s.connect(f"/proc/self/fd/{file}")
         except OSError as e:
             if e.errno not in (errno.ENOENT, errno.ECONNREFUSED, errno.EACCES):

@@ -268,6 +268,14 @@ class Proxies:
         if isinstance(live := self._live.get(number), CellSocket):
             live.hang_up()
 
+    def hang_up_closed(self, targets: procfs.Targets, but: Collection[int]) -> None:
+        """Hang up the datagram sockets that the frozen guest, which has ``targets``, has closed. Their peers get no hangup."""
+        if others := [e.id for e in self.externals if e.type == socket.SOCK_DGRAM and e.id not in but]:
+            held = {target for its in targets.values() for target in its.values()}
+            for number in others:
+                if self._keys.get(number) not in held:
+                    self.hang_up(number)
+
     def keys(self) -> dict[str, int]:
         """Return the external IDs by the /proc link target (such as ``pipe:[123]``) that each external has in the cell."""
         return {k: i for i, k in self._keys.items() if k}

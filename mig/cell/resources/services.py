@@ -159,7 +159,7 @@ class Services:
         return await self._adopt(s, service, CREDENTIALS.unpack(ancillary[0][2])[1], "", bound=bool(sender))
 
     async def claim_datagrams(self) -> None:
-        """Before a move, turn each guest socket that is connected to a datagram proxy into an external of its own."""
+        """Before a move or checkpoint, turn each guest socket that is connected to a datagram proxy into an external of its own."""
         if not self._datagrams:
             return
         known = self._proxies.keys()
@@ -184,7 +184,7 @@ class Services:
         connection = None
         try:
             connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid, named=bound or None)
-            made = Reached.from_map(await wire.arecv(connection)).id
+            reached = Reached.from_map(await wire.arecv(connection))
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, service, e or type(e).__name__)
             if connection is not None:
@@ -196,8 +196,9 @@ class Services:
                 losses.report("it has sent data to a unix socket at home that could not be reached")
             end.close()
             return None
-        self._proxies.adopt(External(made, "socket", key, "rw", type=int(end.type)), end, connection, self._guest)
-        return made
+        external = External(reached.id, "socket", key, "rw", type=int(end.type), is_log=bool(reached.is_log))
+        self._proxies.adopt(external, end, connection, self._guest)
+        return reached.id
 
     def close(self) -> None:
         """Close the proxy sockets. Established connections stay open."""

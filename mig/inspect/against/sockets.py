@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 
-from mig.channels import desktop
+from mig.channels import desktop, logs
 from mig.inspect import own_sockets
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, Socket, TreeSnapshot
@@ -145,7 +145,7 @@ def is_carried(scene: TreeSnapshot, f: OpenFile) -> bool:
         return False
     if scene.guest:
         return f.target in scene.known_pipes
-    return bool(s.where) and not scene.held.get(f.target) and not desktop.ONLY_NEAR.search(s.where)
+    return logs.is_log(s.where, s.type) or (bool(s.where) and not scene.held.get(f.target) and not desktop.ONLY_NEAR.search(s.where))
 
 
 def _desktop(scene: TreeSnapshot, peer: int, where: str) -> str:

@@ -13,16 +13,16 @@ until [ -e stop ]; do
 done; echo done; exit 37"""
 
 
-def check_route(lab: Any, directory: Path, run: Callable[[list[str]], object], route: Sequence[str], *, saves: bool = True) -> None:
+def check_route(lab: Any, directory: Path, run: Callable[[list[str]], object], route: Sequence[str]) -> None:
     """Move :data:`JOB`, which runs in ``directory``, along ``route``, check its /tmp on each node, and let it exit.
 
-    With ``saves`` it is also checkpointed on its first host. ``run`` runs a command at home as root, and fails if that does.
+    It is also checkpointed on its first host. ``run`` runs a command at home as root, and fails if that does.
     """
     pid = int(lab.wait_for(lambda: (directory / "pid").exists() and (directory / "pid").read_text(), "the job's start"))
     for number, to in enumerate(("", *route), 1):
         if to:
             run(["migrate", str(pid), to])
-        if saves and number == 2:
+        if number == 2:
             run(["migrate", "--checkpoint", str(pid)])
         (directory / "ask").touch()
         lab.wait_for((directory / "answer").exists, "the job's answer")

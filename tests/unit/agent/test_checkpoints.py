@@ -12,6 +12,7 @@ import pytest
 
 from mig.agent.lifecycle import Exited, Life
 from mig.agent.recovery.checkpoints import Checkpoints
+from mig.agent.resources.sssd_connections import SssdConnections
 from mig.checkpoints import disk
 from mig.errors import MigError, MoveFailed
 from mig.inspect.facts import gather
@@ -33,7 +34,7 @@ class Guest:
         listener = SimpleNamespace(take=lambda *_: None, wait_for=lambda *_: asyncio.Event().wait())
         self.keepers: Any = SimpleNamespace(current=self, listener=listener)
         self.requests: Any = SimpleNamespace(build=lambda *_: {})
-        externals = SimpleNamespace(mark=lambda number: None, files=dict)
+        externals = SimpleNamespace(mark=lambda number: None, files=dict, sssd=SssdConnections())
         self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals, clock_offset=(0, 0))
         self.resources.shared_unlinked = lambda: asyncio.sleep(0, [])
 
