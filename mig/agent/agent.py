@@ -172,7 +172,7 @@ class Agent:
             case lc.AnswerMove():
                 self.moves.answer(instruction)
             case lc.SendSignals():
-                self.checkpoints.on_signals_sent()
+                self.checkpoints.signals.on_sent()
                 self._barrier.before_queued_signals()
                 self.signals.flush()
                 self.children.flush()

@@ -1,27 +1,25 @@
 """The file server: it executes the FUSE requests of a guest's host on a directory tree at home, with the guest's credentials.
 
-A connection begins with a greeting: token, kind, mount id.  Connections with the same id form one mount: several for requests, each
-served by a thread, and one for notifications.  When any of them ends, the whole mount is torn down, because a host cannot continue with
-lost replies.  Two mounts coexist during a move between hosts.
+Connections whose greetings have the same id (:mod:`mig.homefs.acceptor`) form one mount: several for requests, each served by a thread,
+and one for notifications.  When any of them ends, the whole mount is torn down, because a host cannot continue with lost
+replies.  Two mounts coexist during a move between hosts.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
-import hmac
 import logging
 import os
 import resource
 import socket
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 
-from mig import timeouts, wire
+from mig import timeouts
 from mig.errors import MigError
 from mig.homefs import protocol as p
+from mig.homefs.acceptor import Acceptor
 from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import EXECUTES, AskCaller, check_stale_mapping, default_answer
 from mig.homefs.channel import Channel
@@ -53,19 +51,11 @@ from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.replica import Replica
 from mig.messages.file_server import Original
 from mig.model import HeldLock
-from mig.os_errors import failure, shortage
+from mig.os_errors import failure
 from mig.sandbox import mount_table
-from mig.trust import listening, relay_control
-from mig.trust.links import Resumed
-from mig.trust.rejected_peers import Strangers
+from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
-
-GREETERS = 64
-"""Maximum number of connections that have not sent their greeting yet.  Further ones are dropped, so strangers cannot exhaust threads."""
-SEND_BUFFER = 4 << 20
-"""Socket send buffer in bytes: four replies of the largest size, so that a thread can take the next request while a reply is in flight."""
-SO_SNDBUFFORCE = 32
 
 
 class HomeServer:
@@ -98,7 +88,8 @@ class HomeServer:
         """
         if len(token) != p.TOKEN_SIZE:
             raise ValueError(f"the token must have {p.TOKEN_SIZE} bytes")
-        self._token, self._secure, self.ask, self.offer, self.ask_dying = token, secure, ask, offer, ask_dying
+        self._acceptor = Acceptor(token, secure, self._serve)
+        self.ask, self.offer, self.ask_dying = ask, offer, ask_dying
         self.services, self.parts, self.access_log = ServiceFiles(), parts, AccessLog()
         self.groups: Groups = {} if groups is None else groups
         self.guest, self.is_view = Guest(), is_view
@@ -134,8 +125,6 @@ class HomeServer:
         blocked = BlockedOpens(listener, lambda key, path: check_stale_mapping(ask_caller, warn, known_as(key)[1], path))
         copies = self.access_log.is_copied_by
         self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, copies, listener.opened, programs, blocked, warn)
-        self._strangers = Strangers()
-        self._greeting = threading.BoundedSemaphore(GREETERS)
 
     def extra_layer(self, mount: Mount) -> Layer | None:
         """Return the layer that ``parts`` adds to a new mount's dispatch table, if any."""
@@ -164,63 +153,25 @@ class HomeServer:
 
     def serve_forever(self, listener: socket.socket) -> None:
         """Accept connections, a thread each, until ``listener`` is shut down."""
-        while True:
-            try:
-                s, (source, *_) = listener.accept()
-            except OSError as e:
-                if e.errno in (errno.EINVAL, errno.EBADF):  # shut down
-                    return
-                if e.errno in (errno.ECONNABORTED, errno.EINTR):
-                    continue
-                if not shortage(e):
-                    raise
-                time.sleep(0.1)
-                continue
-            if self._greeting.acquire(blocking=False):
-                with contextlib.suppress(RuntimeError):  # no thread: that move fails, and the next one is served
-                    threading.Thread(target=self._serve, args=(s, listening.plain(str(source))), name="homefs", daemon=True).start()
-                    continue
-                self._greeting.release()
-            s.close()
+        self._acceptor.run(listener)
 
-    def _serve(self, s: socket.socket, source: str) -> None:
-        with contextlib.ExitStack() as held:
-            held.enter_context(s)
-            try:
-                if self._secure is not None:
-                    s = held.enter_context(self._secure(s))
-                s.settimeout(timeouts.GREETING())
-                token, kind, mount_id = p.GREETING.unpack(wire.recv_exact(s, p.GREETING.size))
-            except Resumed:
-                log.info("%s has resumed an earlier connection", source)
-                return
-            except (OSError, EOFError) as e:
-                self._strangers.say(log, source, f"connections are rejected: {e or 'no greeting in time'}")
-                return
-            finally:
-                self._greeting.release()
-            if not hmac.compare_digest(token, self._token) or kind not in (p.REQUESTS, p.NOTIFICATIONS):
-                self._strangers.say(log, source, "connections are rejected: they do not know the token")
-                return
-            s.settimeout(None)
-            tune(s)
-            name = mount_id.hex()
-            try:
-                mount = self._join(name, s, kind)
-            except ConnectionRefusedError as e:
-                self._strangers.say(log, source, f"a mount is rejected: {e.strerror}")
-                return
-            try:
-                s.sendall(p.ACCEPTED)
-                if kind == p.REQUESTS:
-                    relay_control.mark_replies(s)
-                    Channel(s, self.groups, MountRights(self, mount, source), mount).run(self.sharing.blocked.receives)
-                else:
-                    mount.invalidator.run(s)
-            except (OSError, EOFError) as e:
-                log.info("a connection of mount %s ended: %s", name, e)
-            finally:
-                self._leave(mount, s, kind)
+    def _serve(self, s: socket.socket, source: str, kind: bytes, name: str) -> None:
+        try:
+            mount = self._join(name, s, kind)
+        except ConnectionRefusedError as e:
+            self.note(source, f"a mount is rejected: {e.strerror}")
+            return
+        try:
+            s.sendall(p.ACCEPTED)
+            if kind == p.REQUESTS:
+                relay_control.mark_replies(s)
+                Channel(s, self.groups, MountRights(self, mount, source), mount).run(self.sharing.blocked.receives)
+            else:
+                mount.invalidator.run(s)
+        except (OSError, EOFError) as e:
+            log.info("a connection of mount %s ended: %s", name, e)
+        finally:
+            self._leave(mount, s, kind)
 
     def _join(self, name: str, s: socket.socket, kind: bytes) -> Mount:
         with self._lock:
@@ -366,7 +317,7 @@ class HomeServer:
         mounts = self.mounts()
         if len(mounts) != 1 or not self.host_cache.opens or self.host_cache.is_logged or self.unwritten.why or not mounts[0].park():
             return False
-        self._token = os.urandom(p.TOKEN_SIZE)
+        self._acceptor.token = os.urandom(p.TOKEN_SIZE)
         self.descriptions.take(0, {})
         self.own_pipes.clear()
         self.number_owners.clear()
@@ -395,7 +346,7 @@ class HomeServer:
         self.changes.catch_up()
         if any(mount.nodes.stale_entries() for mount in self.mounts()) and not self.park_rest():
             raise MigError("the host does not confirm that it has dropped the names that have changed")
-        self._token = token
+        self._acceptor.token = token
         self.sharing.set_guest(deputy_pid)
         self.changes.files.renew_probes()
         with self._lock:
@@ -481,7 +432,7 @@ class HomeServer:
 
     def note(self, host: str, what: str) -> None:
         """Count a refused request of ``host``, and log it at most once a minute."""
-        self._strangers.say(log, host, what)
+        self._acceptor.strangers.say(log, host, what)
 
     def close(self) -> None:
         """End all mounts; their threads release what they hold."""
@@ -494,16 +445,3 @@ class HomeServer:
         self.held.close()
         self.synthetic.close()
         os.close(self.root_fd)
-
-
-def tune(s: socket.socket) -> None:
-    """Tune a socket like :func:`wire.tune`, and force a large send buffer if we have CAP_NET_ADMIN.
-
-    Plain SO_SNDBUF is capped by net.core.wmem_max and disables autotuning, so it is no fallback.
-    """
-    if s.family in (socket.AF_INET, socket.AF_INET6):
-        wire.tune(s)
-    try:
-        s.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, SEND_BUFFER)
-    except PermissionError:
-        pass

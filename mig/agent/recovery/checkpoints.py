@@ -28,6 +28,7 @@ from mig.agent.move.home_source import HomeSource
 from mig.agent.recovery import job_description, job_start
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.restarter import Restarter, RestartPoint
+from mig.agent.recovery.signal_log import SignalLog
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
@@ -82,10 +83,9 @@ class Checkpoints:
         self._arrival: CheckpointReceiver | None = None
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[departure.Saved] | None = None
-        self._signals: list[tuple[int, home.Signal]] = []
-        self._undelivered: list[home.Signal] = []  # they have come during a dump, so they belong after its mark, if it gets one
-        self._restarted_from = 0
-        self._last_mark = 0  # the checkpoint after which the guest's effects are being logged
+        self.signals = SignalLog()
+        self.restart_point = 0
+        """The number of the checkpoint from which the guest was last restarted."""
 
     # -- taking -------------------------------------------------------------------------------------------------------------------
 
@@ -331,19 +331,12 @@ class Checkpoints:
         await asyncio.to_thread(self.files.forget, oldest)
         oldest = min([self.kept.needed(KEPT), *held])  # older checkpoints are only recovered by hand, with new pipes
         self._resources.externals.forget(oldest)
-        self._signals = [s for s in self._signals if s[0] >= oldest]
+        self.signals.forget(oldest)
 
     def log_signal(self, m: home.Signal) -> None:
         """Log a signal for the guest, so that it is sent again after a restart."""
         if self._opened:
-            self._undelivered.append(m)
-            if not self._guest.life.is_dumping:
-                self.on_signals_sent()
-
-    def on_signals_sent(self) -> None:
-        """Record that later checkpoints contain the effect of all signals so far."""
-        self._signals += [(self._last_mark, m) for m in self._undelivered]
-        self._undelivered.clear()
+            self.signals.add(m, is_held=self._guest.life.is_dumping)
 
     # -- restarting -----------------------------------------------------------------------------------------------------------------
 
@@ -373,7 +366,7 @@ class Checkpoints:
         async with self._one:
             pass  # a checkpoint in progress is now complete or aborted
         point = await self.restarter.restart(self.kept, self.guarded if self._is_replicated else None, self._start)
-        self._restarted_from = point.number
+        self.restart_point = point.number
         return point
 
     # -- for a process that is gone ---------------------------------------------------------------------------------------------------
@@ -412,7 +405,7 @@ class Checkpoints:
         self.every, self._opened = about.every, True
         self._set_keep(about.keep)
         self._flags, self.strict = about.flags, about.strict
-        self.number = self._restarted_from = self.kept.adopt(old, number, about)
+        self.number = self.restart_point = self.kept.adopt(old, number, about)
         self.files.on_adopted()
         self._resources.set_root(about.root)
         if replica := about.flags.get("replica"):
@@ -433,16 +426,7 @@ class Checkpoints:
         mark = f.Mark(number=number, directory=str(self.kept.undo))
         await self._resources.files.ask(mark, f.Marked)
         self._resources.externals.mark(number)
-        self._last_mark = number
-
-    @property
-    def restart_point(self) -> int:
-        """The number of the checkpoint from which the guest was last restarted."""
-        return self._restarted_from
-
-    def signals_since_restart_point(self) -> list[home.Signal]:
-        """Return the signals that the guest got after the checkpoint from which it restarts."""
-        return [m for n, m in self._signals if n >= self._restarted_from] + self._undelivered
+        self.signals.mark(number)
 
     async def discard(self) -> None:
         """Delete the checkpoints and logs, because the guest now uses home's files directly, and its changes cannot be undone."""
@@ -452,7 +436,7 @@ class Checkpoints:
             self._opened = False
             await self._resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
             self._resources.externals.forget(-1)
-            self._signals, self._undelivered = [], []
+            self.signals.clear()
             self.kept.forget()
 
     async def on_root_exit(self, status: int) -> bool:

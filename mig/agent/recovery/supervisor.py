@@ -261,7 +261,7 @@ class Supervisor:
             g.stalls.clear(Cause.GUARD)
             async with hung_mounts.watched(self._checkpoints.kept, g.show_hung_mount):
                 point = await self._store(fenced_at)
-            self._signals.replay(self._checkpoints.signals_since_restart_point())
+            self._signals.replay(self._checkpoints.signals.since(self._checkpoints.restart_point))
             self._children.on_restart(self._checkpoints.restart_point)
             if point.number == job_start.NUMBER:
                 self._due = 0.0
