@@ -29,7 +29,7 @@ def look_up():
         except KeyError as e:
             wrong.append(str(e))
         rounds += 1
-threads = [threading.Thread(target=look_up) for _ in range(3)]
+threads = [threading.Thread(target=look_up) for _ in range(count)]
 for thread in threads:
     thread.start()
 """
@@ -73,7 +73,7 @@ def test_lookups_neither_bring_a_guest_home_nor_go_wrong_in_a_move(site: Site, c
             guest.do("import pwd")
             assert guest.ask(NAMES.format(2000, 2020)) == names(2000, 2020)
             assert guest.ask(MAPPED) == [cache]
-            guest.do(LOOP)
+            guest.do("count = 3" + LOOP)
             guest.move("n2")
             before = guest.ask("rounds")
             lab.wait_for(lambda: guest.ask("rounds") > before + 6, "its threads go on")  # noqa: B023
@@ -148,6 +148,18 @@ def test_a_job_that_keeps_looking_up_users_is_saved_and_restarts_without_a_warni
     lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored"), "it is restarted")
     job.end()
     assert job.is_right() and job.result is not None and job.result.stderr == ""
+
+
+def test_checkpoints_lose_no_answer_of_a_thread_that_looks_up_users_without_a_pause(site: Site) -> None:
+    lab = site.lab
+    with servant(lab) as guest:
+        guest.move("n2")
+        guest.do("import pwd; count = 1" + LOOP)
+        for _ in range(10):
+            lab.wait_for(lambda: lab.run(HOME, ["migrate", str(guest.pid), "--checkpoint"]).returncode == 0, "it is saved")
+        guest.do("is_over = True; [thread.join() for thread in threads]")
+        assert guest.ask("rounds > 0, wrong") == (True, [])
+        assert (guest.end(), guest.last_words()) == (0, "")
 
 
 def test_a_checkpoint_does_not_restart_an_enumeration(site: Site) -> None:

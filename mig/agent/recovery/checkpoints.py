@@ -135,7 +135,7 @@ class Checkpoints:
 
     async def take(self) -> SaveResult:
         """Take a checkpoint now. Raises :class:`MigError`."""
-        async with self._one, self._resources.externals.sssd.ended():
+        async with self._one:
             try:
                 return await self._take()
             except MigError:
@@ -178,7 +178,7 @@ class Checkpoints:
         arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
         try:
-            async with self._dumping:
+            async with self._dumping, self._resources.externals.sssd.ended(is_checkpoint=True):
                 request = self._requests.build(epoch, "store")
                 await k.send(departure.Save(number=self.number, request=request, ahead=True))
                 coming = asyncio.create_task(self._receive(epoch, arrival))

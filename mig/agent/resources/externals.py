@@ -268,7 +268,7 @@ class Externals:
     async def hold(self) -> None:
         """Stop forwarding input, and wait until the keeper has all input that was sent."""
         self._late_writers.pause()
-        await asyncio.gather(*(end.hold() for end in list(self._ends.values())))
+        await asyncio.gather(*(end.hold() for end in list(self._ends.values()) if not self.sssd.must_finish(end)))
 
     def resume(self) -> None:
         """Forward input to the same cell again."""

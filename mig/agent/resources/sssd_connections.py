@@ -23,7 +23,7 @@ class SssdConnections:
 
     def __init__(self) -> None:
         self._sessions: dict[SocketEnd, SssdSession] = {}
-        self._enders = 0
+        self._enders, self._is_checkpoint = 0, False
 
     def follow(self, end: SocketEnd, path: str) -> None:
         """Follow a new connection to the socket ``path``, if that is SSSD's."""
@@ -39,9 +39,10 @@ class SssdConnections:
         self._sessions = {other: state for other, state in self._sessions.items() if not other.closed} | {end: session}
 
     @contextlib.asynccontextmanager
-    async def ended(self) -> AsyncIterator[None]:
+    async def ended(self, *, is_checkpoint: bool = False) -> AsyncIterator[None]:
         """End those that can be, and within the block each further one after its first lookup."""
         self._enders += 1
+        self._is_checkpoint |= is_checkpoint
         try:
             ending = [end for end, session in self._sessions.items() if session.may_end]
             for end in ending:
@@ -52,3 +53,8 @@ class SssdConnections:
             yield
         finally:
             self._enders -= 1
+            self._is_checkpoint &= not is_checkpoint
+
+    def must_finish(self, end: object) -> bool:
+        """Return whether the channel ``end`` must not be held, because a checkpoint's freeze waits until it has ended."""
+        return self._is_checkpoint and end in self._sessions
