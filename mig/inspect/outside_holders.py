@@ -216,4 +216,4 @@ def deleted(f: OpenFile) -> bool:
 
 def has_shared_state(f: OpenFile) -> bool:
     """Return whether the descriptor is a regular file, whose offset and locks matter to others that share its open file description."""
-    return stat.S_ISREG(f.mode) and not f.flags & os.O_PATH and not f.target.startswith("/memfd:")
+    return stat.S_ISREG(f.mode) and not f.flags & os.O_PATH and not f.target.startswith("/memfd:") and not f.is_name_cache

@@ -10,6 +10,7 @@ import signal
 from dataclasses import field
 from functools import cached_property
 
+from mig import name_service
 from mig.kernel.tty_devices import DEV_PTMX
 from mig.records import record
 
@@ -61,6 +62,11 @@ class OpenFile:
     ring: bool = False  # an io_uring that can be moved
     own_memory: bool = False  # /proc/PID/mem: it shows the memory that its holder has now
     filesystem: int = 0  # f_type as in statfs(2), looked up where the name tells no directory
+
+    @property
+    def is_name_cache(self) -> bool:
+        """Whether it is a client's descriptor of a name service's cache, which the dump removes (:mod:`mig.criu.name_caches`)."""
+        return self.flags & os.O_ACCMODE == os.O_RDONLY and not self.pos and name_service.is_cache(self.target)
 
     @property
     def place(self) -> FileKey:

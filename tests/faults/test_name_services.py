@@ -111,6 +111,19 @@ def test_a_tree_moves_with_both_caches(site: Site, mode: str, wrapper: tuple[str
         assert guest.ask(f"{looks_up}, ask({child}, {looks_up!r}), {MAPPED}") == (["u2001", "g2001", True], ["u2001", "g2001", True], [])
 
 
+@pytest.mark.parametrize("has_connection", [False, True])
+def test_a_forked_worker_leaves_its_parent_which_shares_its_cache(site: Site, has_connection: bool) -> None:
+    with servant(site.lab) as parent:
+        parent.do((GUESTS / "splittable.py").read_text())
+        parent.do(f"import pwd; pwd.getpwuid({2400 if has_connection else 2000})")  # the setup has put only u2000 into the cache
+        worker = parent.ask("ask(start(), 'os.getpid()')")
+        if has_connection:
+            site.restart_sssd()
+        for to in "n2", "n3", "home":
+            migrate(site.lab, worker, to)
+            assert parent.ask(f"ask({worker}, 'pwd.getpwuid(2401).pw_name'), pwd.getpwuid(2402).pw_name") == ("u2401", "u2402")
+
+
 def test_a_backup_program_still_reads_the_cache(site: Site) -> None:
     tar = site.lab.run(HOME, ["sh", "-c", "mosrun -N n2 tar -C /var/lib/sss/mc -c sid | tar -xO | cmp - /var/lib/sss/mc/sid"], 1000)
     assert (tar.returncode, tar.stderr) == (0, "")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 from mig import job_stderr
 from mig.agent.guest import HomeGuest
 from mig.agent.resources.externals import Externals
@@ -13,7 +15,7 @@ from mig.guard.job_output import DIVERTED
 
 def settle(guest: HomeGuest, externals: Externals, kept: CheckpointDir, status: int) -> int:
     """Set the shared offsets and print the warnings, once the results are at home.  Return the wait status for the job's ``status``."""
-    outputs = [e for e in guest.facts.externals if e.kind != "socket" and "w" in e.dir]
+    outputs = [e for e in guest.facts.externals if not e.is_service and e.type != socket.SOCK_DGRAM and "w" in e.dir]
     is_unreliable = True
     with guest.reporting_errors():
         inputs = externals.skip_guards_output()

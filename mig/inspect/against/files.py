@@ -7,7 +7,7 @@ import re
 import stat
 from collections.abc import Iterator
 
-from mig import kernel_files, name_service, paths
+from mig import kernel_files, paths
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 from mig.kernel.procfs import LONG_PATH
@@ -110,8 +110,8 @@ def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         return
     elif not f.target.startswith("/") or _is_this_machines(scene, f.target, f.flags):
         yield Obstacle("kernel-file", m, f.target, fd=f.fd)
-    elif name_service.is_cache(f.target) and f.flags & os.O_ACCMODE == os.O_RDONLY:
-        return  # its client loses it in the dump (mig.criu.name_caches)
+    elif f.is_name_cache:
+        return
     elif is_deleted and stat.S_ISREG(f.mode) and f.disk > ghost_limit(f.target):
         yield Obstacle("ghost", m, f.target.removesuffix(" (deleted)"), str(f.disk >> 20), f.fd)
     elif is_deleted and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target) or scene.mapped.get(f.place)):

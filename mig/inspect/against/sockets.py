@@ -165,7 +165,7 @@ def _unix(scene: TreeSnapshot, m: Member, f: OpenFile, peer: int, where: str) ->
         at_other_end = scene.held.get(f"socket:[{peer}]", [])
         fallback = f"{where} (a process that stays)" if where else "a process that stays"
         yield Obstacle("unix-peer", m, named(at_other_end) if at_other_end else fallback, fd=f.fd)
-    elif co_holders:
+    elif co_holders and not (f.socket and f.socket.is_spent):
         yield Obstacle("unix-peer", m, f"{named(co_holders)}, which has the same socket", fd=f.fd)
     elif peer and (theirs := scene.held.get(f"socket:[{peer}]")):
         yield Obstacle("unix-peer", m, f"{named(theirs)}, which has the other end too", fd=f.fd)
