@@ -13,6 +13,7 @@ import pytest
 from mig import timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.lifecycle import Condition
+from mig.agent.resources.sssd_connections import SssdConnections
 from mig.agent.split.parts import Parts
 from mig.messages import split
 from mig.model import ProcessFacts
@@ -28,6 +29,7 @@ def test_a_late_answer_is_dropped(is_asking: bool, monkeypatch: pytest.MonkeyPat
         agent: Any = SimpleNamespace(
             name="job", pid=facts.pid, facts=facts, row=SimpleNamespace(where="n2"), node=SimpleNamespace(name="n1"), current=k,
             life=SimpleNamespace(is_over=False, condition=Condition.RUNNING), until=lambda _: asyncio.Future(), is_checkpointed=False,
+            externals=SimpleNamespace(sssd=SssdConnections()),
         )  # fmt: skip
         parts = Parts(*[agent] * 6)
 
