@@ -36,5 +36,5 @@ lint: env ## ruff and mypy
 	@$(PYTHON) -m ruff check .
 	@$(PYTHON) -m mypy
 
-deb: ## the Debian package, into dist/ or INTO=; needs gcc, libc6-dev and libssl-dev, no root
-	@PYTHONPATH=.:daemon:tools python3 -m omdev.package $(INTO)
+deb: ## the Debian package, into dist/ or INTO=; PYTHON3= names another interpreter; needs gcc, libc6-dev and libssl-dev, no root
+	@python=$(or $(PYTHON3),$$(sh tools/omdev/setup/find_python.sh)) && PYTHONPATH=.:daemon:tools "$$python" -m omdev.package $(INTO)

@@ -16,4 +16,4 @@ found: dict[str, list[str]] = {}
 for file in share_files.write(ROOT / "docs" / "man", Path("build") / "share", f"openmosix-userspace {__version__}"):
     found.setdefault(str(file.relative_to("build").parent), []).append(str(file))
 
-setup(data_files=list(found.items()), license="Apache-2.0")
+setup(data_files=list(found.items()))

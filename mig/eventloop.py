@@ -11,9 +11,7 @@ import select
 import selectors
 import socket
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _Selector(selectors.EpollSelector):
@@ -53,7 +51,7 @@ async def readable(*fds: int) -> None:
             loop.remove_reader(poll)
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` like ``asyncio.run``."""
     with asyncio.Runner(loop_factory=new) as runner:
         return runner.run(main)

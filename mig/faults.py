@@ -102,7 +102,7 @@ def run_step(name: str, step: Coroutine[Any, Any, None], cancel: Callable[[str],
 
 
 @types.coroutine
-def _count_waits(step: Coroutine[Any, Any, None], count: int, hit: Callable[[], None]) -> Generator[Any, None, None]:
+def _count_waits(step: Coroutine[Any, Any, None], count: int, hit: Callable[[], None]) -> Generator[Any]:
     error: BaseException | None = None
     while True:
         try:

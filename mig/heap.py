@@ -47,7 +47,7 @@ def prepare_for_forks() -> None:
     """Make the heap of this process cheap to share. Call this after all imports."""
     gc.collect()
     gc.freeze()  # a collection writes to every object that it examines
-    sys._clear_type_cache()  # replacing an entry would release a name that the child does not use
+    sys._clear_internal_caches()  # replacing an entry would release a name that the child does not use
     _fill_holes()
     _use_huge_pages()
 

@@ -22,7 +22,7 @@ _DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 def kind(prefix: Path | None = None, modules: Path | None = None) -> Kind:
     """The kind of this installation, or of one below ``prefix`` whose Python packages are in ``modules``."""
     prefix, modules = prefix or paths.prefix(), modules or paths.MODULES
-    if modules.parts[-2:] == ("python3", "dist-packages"):  # only the distribution installs here (no minor version in the path)
+    if modules.is_relative_to(paths.SYSTEM_VENV):
         return "package"
     if prefix.name == ".venv" and os.path.exists(prefix.parent / "tools/omdev/setup/bootstrap.sh"):  # Path.exists raises on a dead mount
         return "clone"

@@ -78,11 +78,15 @@ def in_cell() -> bool:
 
 MODULES = Path(__file__).parent.parent
 """The directory that contains the package ``mig``."""
+SYSTEM_VENV = Path("/usr/lib/mig")
+"""The virtual environment of the Debian package and the boot image. Their other files are in /usr."""
 
 
 def prefix() -> Path:
     """Return the installation prefix, such as a virtual environment, ``/usr`` or ``~/.local``."""
-    if MODULES.name in ("site-packages", "dist-packages"):  # <prefix>/lib/python3.11/site-packages
+    if MODULES.is_relative_to(SYSTEM_VENV):
+        return Path("/usr")
+    if MODULES.name in ("site-packages", "dist-packages"):  # <prefix>/lib/python3.14/site-packages
         return MODULES.parents[2]
     return Path(sys.prefix)
 

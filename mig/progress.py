@@ -6,11 +6,8 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from mig.kernel import procfs
-
-T = TypeVar("T")
 
 MOST = 15.0
 """The overall deadline, as a multiple of the timeout. It applies despite progress, because a livelock also uses CPU time."""
@@ -38,7 +35,7 @@ def used(pid: int) -> float:
     return 0.0
 
 
-async def of(
+async def of[T](
     work: Awaitable[T], done: Callable[[], float], limit: float, *, most: float = MOST, tell: Callable[[], None] = lambda: None
 ) -> T:
     """Await ``work`` for as long as the counter ``done`` grows at least every ``limit`` seconds, but at most ``most`` times ``limit``.

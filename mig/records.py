@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any, NamedTuple, NoReturn, TypeVar, dataclass_transform
-
-C = TypeVar("C", bound=type)
+from typing import Any, NamedTuple, NoReturn, dataclass_transform
 
 
 @dataclass_transform(field_specifiers=(dataclasses.field,))
-def record(*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
+def record[C: type](*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
     """Make a class a dataclass that works with ``fields``, ``replace`` and ``asdict``. ``__post_init__`` is not supported."""
 
     def made(cls: C) -> C:

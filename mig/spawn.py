@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NoReturn, Protocol
 
 from mig import process_names, wire
-from mig.kernel import libc, procfs
+from mig.kernel import libc, portable, procfs
 from mig.kernel.ready import readable
 from mig.messages.forkserver import Fork
 
@@ -168,7 +168,7 @@ class Forked:
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the child to exit and return its status; raise ``TimeoutExpired`` after ``timeout`` seconds."""
         if timeout is not None and self.returncode is None:
-            fd = os.pidfd_open(self.pid)  # ours, not reaped: it exists
+            fd = portable.pidfd_open(self.pid)  # ours, not reaped: it exists
             try:
                 if not readable(fd, seconds=timeout):
                     raise subprocess.TimeoutExpired(str(self.pid), timeout)
@@ -201,7 +201,7 @@ class Forked:
 async def ended(pid: int) -> None:
     """Wait, without a thread, until a child has exited. The child is not reaped."""
     loop = asyncio.get_running_loop()
-    fd = os.pidfd_open(pid)
+    fd = portable.pidfd_open(pid)
     try:
         gone = asyncio.Event()
         loop.add_reader(fd, gone.set)
@@ -254,7 +254,7 @@ def _forget_parent() -> None:
         if caught >> (number - 1) & 1 and callable(signal.getsignal(number)):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     asyncio.events._set_running_loop(None)
-    asyncio.set_event_loop_policy(None)
+    asyncio.set_event_loop(None)
     logging.root.handlers.clear()
 
 

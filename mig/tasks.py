@@ -8,13 +8,10 @@ import logging
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 log = logging.getLogger(__name__)
 
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
 
 POLL_S = 0.2
 """The interval of the frequent checks in agents and keepers. Those with multiples of it share their wakeups."""
@@ -54,18 +51,6 @@ async def paced(interval: float) -> AsyncIterator[None]:
         await beat(interval)
 
 
-async def wait_for(work: Awaitable[A], timeout: float | None) -> A:
-    """Like ``asyncio.wait_for``, which in Python 3.11 loses the caller's cancellation if ``work`` completes at the same time."""
-    task = asyncio.current_task()
-    assert task is not None
-    cancellations = task.cancelling()
-    try:
-        return await asyncio.wait_for(work, timeout)  # noqa: TID251
-    finally:
-        if task.cancelling() > cancellations:
-            raise asyncio.CancelledError
-
-
 async def poll(condition: Callable[[], object], interval: float, event: asyncio.Event | None = None) -> None:
     """Wait until ``condition`` holds at a :func:`beat`, or until ``event`` is set, which it is afterwards. Raises what ``condition`` does.
 
@@ -97,11 +82,11 @@ async def poll(condition: Callable[[], object], interval: float, event: asyncio.
 
 
 @overload
-async def all_of(a: Awaitable[A], b: Awaitable[B], /) -> tuple[A, B]: ...
+async def all_of[A, B](a: Awaitable[A], b: Awaitable[B], /) -> tuple[A, B]: ...
 @overload
-async def all_of(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], /) -> tuple[A, B, C]: ...
+async def all_of[A, B, C](a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], /) -> tuple[A, B, C]: ...
 @overload
-async def all_of(*work: Awaitable[A]) -> tuple[A, ...]: ...
+async def all_of[A](*work: Awaitable[A]) -> tuple[A, ...]: ...
 async def all_of(*work: Awaitable[Any]) -> tuple[Any, ...]:
     """Await all of ``work`` and return the results. An exception is raised only after all have finished, so cleanup cannot race with
     them.

@@ -30,7 +30,7 @@ from mig.messages.children import ChildSignal
 from mig.migration import robust_locks, starter
 from mig.model import ProcessId
 from mig.network import sockets
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 
 if TYPE_CHECKING:
     from mig.agent.move.home_source import HomeSource
@@ -299,7 +299,7 @@ class DeputyHandle:
             starvation = Starvation(self.pid)
             while True:
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
+                    await asyncio.wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
                     return
                 if status == signal.SIGKILL or not (starvation.lasts() or self.is_stopped()):
                     break

@@ -18,13 +18,12 @@ from mig import timeouts
 from mig.agent.exit_latch import ExitLatch
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
-from mig.kernel import pidfd, procfs, syscalls
+from mig.kernel import pidfd, portable, procfs, syscalls
 from mig.kernel.ptrace import STOP_SIGNALS
 from mig.kernel.ready import readable
 from mig.kernel.seqpacket import skip_reset
 from mig.messages.children import Origin
 from mig.model import ProcessId
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +37,7 @@ def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
         with contextlib.suppress(BlockingIOError):  # its user has too many queued signals, which does not stop kill(2)
             pidfd.send_info(deputy, sig, pending_signals.pack(s))
             return
-    signal.pidfd_send_signal(deputy, sig)
+    portable.pidfd_send_signal(deputy, sig)
 
 
 def as_sent(s: link.Signal, receiver: int) -> link.Signal:
@@ -86,7 +85,7 @@ class DeputyLink:
         self._sock.setblocking(False)
         self._loop = asyncio.get_running_loop()
         # EOF on the link does not signal the deputy's death, because its children may hold a copy; a pidfd does.
-        self._pidfd = os.pidfd_open(deputy.pid)
+        self._pidfd = portable.pidfd_open(deputy.pid)
         self._leads = os.getsid(deputy.pid) == deputy.pid
         self._loop.add_reader(self._sock, self._readable)
         self._loop.add_reader(self._pidfd, self._ended)
@@ -226,7 +225,7 @@ class DeputyLink:
         try:
             if (pid := await self._forked) < 0:
                 raise OSError(-pid, f"its deputy cannot fork: {os.strerror(-pid)}")
-            fd = os.pidfd_open(pid)
+            fd = portable.pidfd_open(pid)
             try:  # the deputy's user can make it name any process
                 who, now = pidfd.identity(pid), procfs.status(pid)
                 if (now.uids, now.gids) != (owner.uids, owner.gids) or who.start < since or not orphan.is_deputy(pid):
@@ -307,7 +306,7 @@ class DeputyLink:
         """Send a signal to the deputy, if it still exists."""
         if not self.gone.is_set():
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, sig)
+                portable.pidfd_send_signal(self._pidfd, sig)
 
     def drain(self) -> None:
         """Handle the packets that have arrived, without waiting for the event loop."""
@@ -316,7 +315,7 @@ class DeputyLink:
     async def run_spawner(self, program: int, new_link: int) -> None:
         """Have the deputy fork and execute ``program`` with ``new_link`` as its standard input. Raises ``OSError`` and ``TimeoutError``."""
         while not self._all_sent.is_set():
-            await wait_for(self._all_sent.wait(), timeouts.DEPUTY())
+            await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY())
         self._sock.send(link.spawn_packet())
         for fd in (program, new_link):
             socket.send_fds(self._sock, [b"-"], [fd])
@@ -333,13 +332,13 @@ class DeputyLink:
         self._reached[number] = answer
         try:
             while not self._all_sent.is_set():
-                await wait_for(self._all_sent.wait(), timeouts.DEPUTY_REACHES())
+                await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY_REACHES())
             if isinstance(to, bytes):
                 self._sock.send(link.abstract_packet(kind, number, to))
             else:
                 self._sock.send(link.connect_packet(kind, number))
                 socket.send_fds(self._sock, [b"U"], [to])
-            return await wait_for(answer, timeouts.DEPUTY_REACHES())
+            return await asyncio.wait_for(answer, timeouts.DEPUTY_REACHES())
         finally:
             del self._reached[number]
 

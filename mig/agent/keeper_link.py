@@ -15,7 +15,6 @@ from mig.messages import cell_network, home, semaphores
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
-from mig.tasks import wait_for
 from mig.trust import relay_control
 
 INPUT = (home.Signal, ChildSignal, cell_network.Datagram, semaphores.Exchanged, semaphores.Woken)
@@ -118,7 +117,7 @@ class KeeperLink:
         if (answer := self._answers.get(answer_op)) is None:
             answer = self._answers[answer_op] = asyncio.get_running_loop().create_future()
             await self.send(question)
-        return await wait_for(asyncio.shield(answer), timeouts.FACTS())
+        return await asyncio.wait_for(asyncio.shield(answer), timeouts.FACTS())
 
     def hang_up(self) -> None:
         """Shut the connection down, so that its reader sees EOF and closes it.

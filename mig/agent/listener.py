@@ -16,7 +16,7 @@ from collections.abc import Callable
 from mig import timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.messages.home import Hello
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 from mig.trust import links, listening, relay_control, spares
 from mig.trust.rejected_peers import Strangers
 from mig.trust.store import Peer
@@ -124,7 +124,7 @@ class KeeperListener:
             self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             return
         try:
-            m = await wait_for(wire.arecv(s), timeouts.GREETING())
+            m = await asyncio.wait_for(wire.arecv(s), timeouts.GREETING())
         except (OSError, EOFError, TimeoutError) as e:
             self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             s.close()
@@ -135,7 +135,7 @@ class KeeperListener:
         with contextlib.ExitStack() as unless_used:
             unless_used.enter_context(spare)
             try:
-                _, peer = await wait_for(links.authenticate(spare), timeouts.PROOF())
+                _, peer = await asyncio.wait_for(links.authenticate(spare), timeouts.PROOF())
                 m = await wire.arecv(spare)
             except (OSError, EOFError, TimeoutError):
                 return  # the keeper has had no use for it
@@ -172,7 +172,7 @@ class KeeperListener:
     async def wait_for(self, epoch: int, ids: list[int]) -> None:
         """Wait until the keeper and the channels ``ids`` of ``epoch`` have connected; raises ``TimeoutError``."""
         async with self._arrived:
-            await wait_for(
+            await asyncio.wait_for(
                 self._arrived.wait_for(lambda: epoch in self._keepers and all((epoch, i) in self._channels for i in ids)),
                 timeouts.CHANNELS(),
             )

@@ -8,7 +8,7 @@ import logging
 import os
 import socket
 import time
-from typing import Any, TypeVar
+from typing import Any
 
 from mig import timeouts, wire
 from mig.cell import wall_clock
@@ -24,12 +24,10 @@ from mig.messages.migration import HomesPart
 from mig.messages.semaphores import Exchange
 from mig.messages.split import RelativeSignal
 from mig.model import NodeInfo
-from mig.tasks import wait_for
 from mig.trust import links, relay_control
 
 log = logging.getLogger(__name__)
 
-M = TypeVar("M", bound=Message)
 
 _MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
 """Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
@@ -78,10 +76,10 @@ class AgentLink:
             return
         if isinstance(m, (Exit, Lost)):
             with contextlib.suppress(TimeoutError):
-                await wait_for(relay_control.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
+                await asyncio.wait_for(relay_control.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
             await reach(Fault.AFTER_EXIT)
 
-    async def ask(self, question: Message, answer: type[M]) -> M:
+    async def ask[M: Message](self, question: Message, answer: type[M]) -> M:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""
         return await self._ask(question, answer, timeouts.AGENT())
 
@@ -89,19 +87,19 @@ class AgentLink:
         """Wait, without a timeout, until the agent has read all earlier messages. Another task must be running :meth:`receive`."""
         await self._ask(AskClocks(), Clocks, None)  # agents of all versions answer this
 
-    async def _ask(self, question: Message, answer: type[M], timeout: float | None) -> M:
+    async def _ask[M: Message](self, question: Message, answer: type[M], timeout: float | None) -> M:
         f: asyncio.Future[wire.Map] = asyncio.get_running_loop().create_future()
         self._answers[answer.op] = f
         await self.tell(question)
         try:
-            return answer.from_map(await wait_for(f, timeout))
+            return answer.from_map(await asyncio.wait_for(f, timeout))
         finally:
             self._answers.pop(answer.op, None)
 
-    async def talk(self, question: Message, answer: type[M]) -> M:
+    async def talk[M: Message](self, question: Message, answer: type[M]) -> M:
         """Send a request and read the next message as its reply. No other task may be reading."""
         await wire.asend(self.sock, **question.to_map())
-        return answer.from_map(await wait_for(wire.arecv(self.sock), timeouts.AGENT()))
+        return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), timeouts.AGENT()))
 
     async def refused(self, img_dir: str | os.PathLike[str], *, stores: bool = False) -> list[str]:
         """Return the files and sockets in these images that the guest has no right to open at home. No other task may be reading.

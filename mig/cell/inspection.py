@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import os
 import random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.criu_crash import CriuCrash
@@ -28,8 +28,6 @@ from mig.messages.message import Message
 from mig.model import GuestState, NodeInfo, ProcessFacts
 from mig.network.receive_buffers import ReceiveBuffers
 from mig.semaphores.cell import CellSemaphores
-
-M = TypeVar("M", bound=Message)
 
 MAX_INSPECTIONS = 16
 """Maximum number of inspections while the obstacles found may be transient, as in a guest that keeps starting programs."""
@@ -70,7 +68,7 @@ class Host(Protocol):
     def kill_if_without_files(self) -> None: ...
     async def send_warnings(self) -> None: ...
     async def tell_agent(self, m: Message) -> None: ...
-    async def ask_agent(self, question: Message, answer: type[M]) -> M: ...
+    async def ask_agent[M: Message](self, question: Message, answer: type[M]) -> M: ...
 
 
 async def look(keeper: Host) -> ProcessFacts:

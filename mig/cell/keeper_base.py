@@ -14,7 +14,6 @@ import socket
 import time
 from collections.abc import Awaitable, Iterable
 from pathlib import Path
-from typing import TypeVar
 
 from mig import paths, wire
 from mig.cell.agent_link import AgentLink
@@ -33,8 +32,6 @@ from mig.trust import links
 
 log = logging.getLogger(__name__)
 
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
 
 _FOLLOW_S = 2.0
 """Seconds between checks for an address change of home or of this node."""
@@ -44,7 +41,7 @@ class MoveAborted(Exception):
     """The move was aborted before GO. The exception's message is the reason."""
 
 
-def require(part: T | None, what: str) -> T:
+def require[T](part: T | None, what: str) -> T:
     """Return ``part`` of a keeper, or raise :class:`MigError` if the move has not yet reached the step that creates it."""
     if part is None:
         raise MigError(f"the keeper has no {what} yet")
@@ -128,7 +125,7 @@ class KeeperBase:
         """Send a message to the move's source."""
         await wire.asend(self.conn, **m.to_map())
 
-    def _expect(self, m: wire.Map, due: type[M]) -> M:
+    def _expect[M: Message](self, m: wire.Map, due: type[M]) -> M:
         """Parse the source's message ``m`` as the expected type ``due``. Raises :class:`MoveAborted` for any other message."""
         if m.get("op") != due.op:
             self._abort_requested = m.get("op") == Abort.op
@@ -183,7 +180,7 @@ class KeeperBase:
         """Send one message to the home agent. A lost agent is detected by the reading task, not here."""
         await self.agent.tell(m)
 
-    async def ask_agent(self, question: Message, answer: type[M]) -> M:
+    async def ask_agent[M: Message](self, question: Message, answer: type[M]) -> M:
         """Send a request to the home agent and wait for its reply."""
         return await self.agent.ask(question, answer)
 

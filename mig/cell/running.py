@@ -33,7 +33,7 @@ from mig.messages.migration import HomesPart, KeepersRequest
 from mig.migration.machine import Source, State
 from mig.model import NodeInfo
 from mig.os_errors import failure
-from mig.tasks import lasting, wait_for
+from mig.tasks import lasting
 
 log = logging.getLogger(__name__)
 
@@ -395,7 +395,7 @@ class RunningKeeper(ReportingKeeper):
                 await asyncio.sleep(0.01)
         else:  # an agent that ends the guest stops the file server too, and its order comes before this answer
             with contextlib.suppress(TimeoutError):
-                await wait_for(self.agent.ask(cell_setup.AskClocks(), cell_setup.Clocks), timeouts.NOTICED())
+                await asyncio.wait_for(self.agent.ask(cell_setup.AskClocks(), cell_setup.Clocks), timeouts.NOTICED())
             if self.over.is_set():
                 return
         log.error("home's files cannot be reached any more; killing the guest")

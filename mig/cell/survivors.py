@@ -18,10 +18,9 @@ from mig import timeouts
 from mig.cell.guest import Guest, group_of
 from mig.cell.resources.proxies import Proxies
 from mig.deputy.duplicates import WINDOW_S, DuplicateFilter
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.messages import home
 from mig.messages.children import Origin
-from mig.tasks import wait_for
 
 _GRACE_S = 0.05
 """Seconds in which processes that die together with the root, of one Ctrl-C for example, may exit without counting as survivors."""
@@ -88,7 +87,7 @@ class Survivors:
     async def _wait(self) -> None:
         """Sleep until the next check, or until the elected root exits."""
         try:
-            fd = os.pidfd_open(self._guest.pid)
+            fd = portable.pidfd_open(self._guest.pid)
         except OSError:
             await asyncio.sleep(0.005)
             return
@@ -96,7 +95,7 @@ class Survivors:
         loop.add_reader(fd, exited.set)
         try:
             with contextlib.suppress(TimeoutError):
-                await wait_for(exited.wait(), _CHECK_S)
+                await asyncio.wait_for(exited.wait(), _CHECK_S)
         finally:
             loop.remove_reader(fd)
             os.close(fd)

@@ -23,7 +23,7 @@ _QUERY_EXTENSION = 98
 _LONGEST_LINE = 1 << 14
 _KEPT = 16
 
-_Reader = Generator[int, bytes, None]
+_Reader = Generator[int, bytes]
 """A protocol parser. It yields a byte count and is sent the first :data:`_KEPT` of those bytes, or it yields :data:`_SPOIL`. It returns
 when the rest of the stream needs no changes.
 """

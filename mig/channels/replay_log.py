@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
-
-
-class ReplayLog(Generic[T]):
+class ReplayLog[T]:
     """An in-memory log of small events, with checkpoint marks and a replay position."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ from mig.messages.dump_helper import (
     Rechecked,
     Started,
 )
-from mig.messages.message import M, read
+from mig.messages.message import Message, read
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +142,7 @@ class Dumper:
             await spawn.ended(self._process.pid)
             self._process.wait()
 
-    async def _answer(self, due: type[M]) -> M:
+    async def _answer[M: Message](self, due: type[M]) -> M:
         try:
             m = await wire.arecv(self._sock)
         except (EOFError, ConnectionError) as e:

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from mig import installation
 from mig.criu import layout, log
+from mig.kernel import portable
 from mig.kernel.ready import readable
 
 Notify = Callable[[str, int], bool | None]
@@ -50,7 +51,7 @@ class Worker:
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # what CRIU or the loader says before a request names the log file; nobody reads it unless the worker dies
-        stderr_fd = os.memfd_create("criu-stderr")
+        stderr_fd = portable.memfd_create("criu-stderr")
         try:
             with theirs:
                 process = subprocess.Popen(

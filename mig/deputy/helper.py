@@ -13,7 +13,6 @@ from mig import spawn, timeouts
 from mig.deputy.convert import Deputy, DeputyError
 from mig.deputy.repair import journal_path
 from mig.messages.converter import Convert, Converted, Failed, Repair
-from mig.tasks import wait_for
 
 ANSWER = 65536
 
@@ -68,7 +67,7 @@ class Helper:
         self._sock.send(json.dumps(request.to_map()).encode())  # one small packet into an empty socket: it cannot block
         loop.add_reader(self._sock, readable.set)
         try:
-            await wait_for(readable.wait(), timeouts.CONVERSION())
+            await asyncio.wait_for(readable.wait(), timeouts.CONVERSION())
         finally:
             loop.remove_reader(self._sock)
         packet, fds, _, _ = socket.recv_fds(self._sock, ANSWER, 1)

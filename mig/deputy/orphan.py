@@ -6,7 +6,7 @@ import os
 import signal
 
 from mig import paths
-from mig.kernel import pidfd
+from mig.kernel import pidfd, portable
 from mig.model import ProcessId
 
 
@@ -32,7 +32,7 @@ def end(pid: int, start: int) -> bool:
     try:
         if not is_deputy(pid):
             return False
-        signal.pidfd_send_signal(fd, signal.SIGKILL)
+        portable.pidfd_send_signal(fd, signal.SIGKILL)
     except ProcessLookupError:
         return False
     finally:

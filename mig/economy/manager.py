@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
 
 from mig.economy.judge import NEW_S, Candidate, Verdict, hold_up, judge
 from mig.economy.policies.base import Policy, Situation, Suggestion
@@ -44,12 +43,8 @@ class Enact:
 AWAY = 0.1
 """Price margin by which another node must beat home for a new job, so that a difference in free memory alone causes no remote start."""
 
-S = TypeVar("S")
-A = TypeVar("A")
-R = TypeVar("R")
 
-
-class Dialogue(Generic[S, A, R]):
+class Dialogue[S, A, R]:
     """The driver of a decision generator. ``step`` is the pending request, or None once the decision is made and ``result`` is set.
 
     The caller carries out each step and passes the outcome to :meth:`answer`.
@@ -69,7 +64,7 @@ class Dialogue(Generic[S, A, R]):
             self.step, self.result = None, e.value
 
 
-Moves = Generator["Ask | Enact", "NodeView | bool | None", None]
+Moves = Generator["Ask | Enact", "NodeView | bool | None"]
 Start = Generator[Ask, "NodeView | None", list[NodeView]]
 
 

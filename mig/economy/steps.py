@@ -8,7 +8,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mig.economy.forecast import SAMPLES
 
@@ -21,7 +21,6 @@ MIN_PLACED_S, MAX_PLACED_DRAG = 0.2, 0.25
 """A shorter step takes less CPU time than home's helpers for its start. One with more I/O needs the full cost model."""
 MAX_KINDS = 256
 _MAX_PAUSE = 64
-_Key = TypeVar("_Key")
 
 
 class Step(NamedTuple):
@@ -122,7 +121,7 @@ class StepHistory:
         return history
 
 
-def _insert(table: dict[_Key, _History], key: _Key, history: _History) -> None:
+def _insert[Key](table: dict[Key, _History], key: Key, history: _History) -> None:
     """Add the newest entry, and evict the oldest one from a full table."""
     table.pop(key, None)
     table[key] = history

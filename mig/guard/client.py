@@ -8,9 +8,8 @@ import time
 from typing import Self
 
 from mig import timeouts, wire
-from mig.messages.message import M, Message
+from mig.messages.message import Message
 from mig.model import NodeInfo
-from mig.tasks import wait_for
 from mig.trust import links
 
 SILENT = (OSError, EOFError, TimeoutError, TypeError)
@@ -34,24 +33,24 @@ class Connection:
         addr = links.addresses().of(node.id) or node.addr
         return cls(node, await links.connect(node.id, addr, node.port, timeout=timeouts.ASKED()))
 
-    async def ask(self, question: Message, answer: type[M]) -> M:
+    async def ask[M: Message](self, question: Message, answer: type[M]) -> M:
         """Send ``question`` and return the reply.  Raises one of :data:`SILENT`, after which the connection is unusable."""
         async with asyncio.timeout(timeouts.ASKED()):
             await wire.asend(self._conn, **question.to_map())
             return await self._answer(answer)
 
-    async def _answer(self, answer: type[M]) -> M:
+    async def _answer[M: Message](self, answer: type[M]) -> M:
         m = await wire.arecv(self._conn)
         if m.get("op") != answer.op:
             raise wire.WireError(f"{self._node.name} answers {m.get('op')!r}: an older version runs there")
         return answer.from_map(m)
 
-    async def receive(self, seconds: float, answer: type[M]) -> M | None:
+    async def receive[M: Message](self, seconds: float, answer: type[M]) -> M | None:
         """Wait up to ``seconds`` for an unsolicited message, and return it or None.  Raises like :meth:`ask`."""
         loop, something = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._conn, something.set)
         try:
-            await wait_for(something.wait(), seconds)
+            await asyncio.wait_for(something.wait(), seconds)
         except TimeoutError:
             return None
         finally:
@@ -66,7 +65,7 @@ class Connection:
         self._conn.close()
 
 
-async def ask(node: NodeInfo, question: Message, answer: type[M]) -> M:
+async def ask[M: Message](node: NodeInfo, question: Message, answer: type[M]) -> M:
     """Send one request over a new connection and return the reply.  Raises one of :data:`SILENT`."""
     async with await Connection.connect(node) as line:
         return await line.ask(question, answer)

@@ -16,7 +16,7 @@ from mig.errors import MigError
 from mig.memory.checkpoint_pages import Damaged, Memory, differing
 from mig.memory.source.fingerprints import Fingerprints
 from mig.messages.guard import All, Blocks, Checkpoint, Counts, Has, Known, Page, Refused
-from mig.messages.message import M, read
+from mig.messages.message import Message, read
 from mig.migration.peer import receive_images
 
 _AT_ONCE = 256
@@ -24,7 +24,7 @@ _AT_ONCE = 256
 Block = tuple[int, int, bytes]
 
 
-def expect(conn: socket.socket, due: type[M]) -> M:
+def expect[M: Message](conn: socket.socket, due: type[M]) -> M:
     """Receive the next message, which must be of the type ``due``.  Raises :class:`MigError` if the peer sends a refusal instead."""
     m = wire.recv(conn)
     if (refused := read(m, Refused)) is not None:

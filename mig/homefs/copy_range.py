@@ -7,7 +7,6 @@ the copy, it replies EOPNOTSUPP, upon which the host's kernel reads and writes t
 from __future__ import annotations
 
 import errno
-import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -18,6 +17,7 @@ from mig.homefs.access_log import Table
 from mig.homefs.guest import READS, WRITES
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import Deferred, Operations, Request
+from mig.kernel import portable
 
 STEP = p.MAX_WRITE
 """Bytes copied between two checks for an interrupt.  A longer copy runs in a thread of its own."""
@@ -112,7 +112,8 @@ class CopyLayer:
     def _in_kernel(self, c: _Copy, size: int) -> int | None:
         """Let home's kernel copy or share the blocks.  Returns the number of bytes, or None if it declines."""
         try:
-            n = os.copy_file_range(c.source.fd, self._o.handles.file(c.target).fd, size, c.source_offset + c.done, c.target_offset + c.done)
+            target = self._o.handles.file(c.target).fd
+            n = portable.copy_file_range(c.source.fd, target, size, c.source_offset + c.done, c.target_offset + c.done)
         except OSError as e:
             if e.errno not in _CANNOT:
                 raise

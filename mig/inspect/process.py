@@ -15,7 +15,7 @@ from mig.inspect import sockets
 from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
 from mig.inspect.snapshot import FileKey, Mapping, Member, OpenFile
-from mig.kernel import as_owner, libc, openers, procfs, uring
+from mig.kernel import as_owner, libc, openers, portable, procfs, uring
 from mig.kernel.tty_devices import device_of
 from mig.messages import semaphores
 from mig.os_errors import suppress_unless_shortage
@@ -249,7 +249,7 @@ def lone_thread(pid: int) -> int:
 def _is_sealed(path: str) -> bool:
     try:
         with open(path, "rb", buffering=0) as f:
-            return bool(fcntl.fcntl(f, fcntl.F_GET_SEALS) & fcntl.F_SEAL_WRITE)
+            return bool(fcntl.fcntl(f, portable.F_GET_SEALS) & portable.F_SEAL_WRITE)
     except OSError:
         return False  # unmapped meanwhile
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from mig import eventloop, job_stderr, process_names, spawn, timeouts
 from mig.deputy import short_writes
 from mig.errors import CannotMove
-from mig.kernel import cgroup, libc, procfs, seccomp
+from mig.kernel import cgroup, libc, portable, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
 from mig.os_errors import suppress_unless_shortage
@@ -139,7 +139,7 @@ def _probe(pid: int) -> int:
         return WRITES
     ready, tell = os.pipe()
     if len(status.nspid) > len(procfs.status(os.getpid()).nspid):
-        libc.setns(os.pidfd_open(pid), libc.CLONE_NEWPID)  # a guest can name only the processes of its cell
+        libc.setns(portable.pidfd_open(pid), libc.CLONE_NEWPID)  # a guest can name only the processes of its cell
     child = os.fork()
     if not child:
         try:

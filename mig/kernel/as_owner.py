@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import ParamSpec, TypeVar
 
 from mig.kernel import procfs, syscalls
 from mig.model import ProcessFacts
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Owner = syscalls.FileIds | int | None
 """A user's credentials, the PID of a process that has them, or None if there is no single user."""
 
@@ -19,7 +16,7 @@ def of(facts: ProcessFacts) -> syscalls.FileIds | None:
     return None if facts.groups is None else (facts.uid, facts.gid, tuple(facts.groups))
 
 
-def if_denied(owner: Owner, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def if_denied[**P, T](owner: Owner, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Make a call on a file, and repeat it as ``owner`` if it is denied. Raises ``ProcessLookupError`` if that process has exited."""
     try:
         return call(*args, **kwargs)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import errno
 import os
 
+from mig.kernel import portable
+
 Buffer = bytes | bytearray | memoryview
 
 
@@ -35,7 +37,7 @@ def append_all(fd: int, data: Buffer) -> None:
     rest = memoryview(data).cast("B")
     offset = -1 if os.lseek(fd, 0, os.SEEK_CUR) == os.fstat(fd).st_size else 0
     while rest:
-        rest = rest[_progress(os.pwritev(fd, [rest], offset, os.RWF_APPEND)) :]
+        rest = rest[_progress(portable.pwrite(fd, bytes(rest), offset, portable.RWF_APPEND)) :]
 
 
 def pread_all(fd: int, size: int, offset: int) -> bytes:

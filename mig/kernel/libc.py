@@ -13,7 +13,7 @@ import signal
 import struct
 from typing import NoReturn
 
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 
 if platform.machine() != "x86_64":
     raise ImportError("mig knows the system call numbers of x86-64 only")
@@ -214,12 +214,12 @@ class MainThreadExited(ProcessLookupError):
 def pidfd_getfd(pid: int, fd: int) -> int:
     """Return a close-on-exec duplicate of descriptor ``fd`` of process ``pid``, which shares its open file description."""
     try:
-        return _getfd(os.pidfd_open(pid), fd)
+        return _getfd(portable.pidfd_open(pid), fd)
     except OSError as e:
         if e.errno not in (errno.ESRCH, errno.EBADF) or (tid := procfs.live_thread(pid)) == pid:
             raise
     try:
-        pidfd = os.pidfd_open(tid, PIDFD_THREAD)
+        pidfd = portable.pidfd_open(tid, PIDFD_THREAD)
     except OSError as e:
         if e.errno != errno.EINVAL:
             raise

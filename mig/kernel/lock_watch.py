@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Collection, Iterable, Iterator
 
-from mig.kernel import filelocks, procfs, tracepoints
+from mig.kernel import filelocks, portable, procfs, tracepoints
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, Lock
 from mig.kernel.tracepoints import Recorder
 
@@ -88,7 +88,7 @@ def _global_pid() -> Iterator[int]:
     The event stays open for the block, because no other can be opened while a tracepoint's last one is being closed.
     """
     with contextlib.closing(Recorder(_EVENT, "ret == 0", [_field("pid")], thread=threading.get_native_id(), pages=1)) as recorder:
-        with open(os.memfd_create("lock-watch"), "rb", buffering=0) as file:
+        with open(portable.memfd_create("lock-watch"), "rb", buffering=0) as file:
             fcntl.lockf(file, fcntl.LOCK_SH)
         if not (hits := recorder.take()[0]):
             raise OSError(errno.ENODATA, f"{_EVENT} records nothing")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 
-from mig.kernel import libc, procfs
+from mig.kernel import libc, portable, procfs
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ def page_out(pid: int) -> int:
     File mappings are left alone, and without swap space nothing is written. Raises ``ProcessLookupError``.
     """
     asked = 0
-    pidfd = os.pidfd_open(pid)
+    pidfd = portable.pidfd_open(pid)
     try:
         for m in procfs.maps(pid):
             if (m.ino and not m.path.startswith(("/dev/zero", "/SYSV", "/memfd:"))) or m.path.startswith("[v"):

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from mig.kernel import libc, procfs
+from mig.kernel import libc, portable, procfs
 from mig.kernel.libc import oserror
 from mig.model import ProcessId
 
@@ -38,7 +38,7 @@ def still(who: ProcessId) -> bool:
 
 def open_process(who: ProcessId) -> int:
     """Return a close-on-exec pidfd of exactly this process. Raises ``ProcessLookupError`` if it has exited, even if its PID was reused."""
-    fd = os.pidfd_open(who.pid)
+    fd = portable.pidfd_open(who.pid)
     # looked up after the open: if the pid had changed hands before, the start time shows it; later the pidfd holds
     if not still(who):
         os.close(fd)

@@ -10,11 +10,8 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
-from typing import Generic, TypeVar
 
 from mig.kernel import procfs
-
-T = TypeVar("T")
 
 _CPUCLOCK_SCHED = 2
 _MAX_LISTINGS = 16
@@ -59,7 +56,7 @@ def cpu_ns(pid: int) -> int:
         return -1
 
 
-class IdleCache(Generic[T]):
+class IdleCache[T]:
     """The result of ``read`` for each process. That must depend only on what the process does itself, and may raise ``OSError``."""
 
     def __init__(self, read: Callable[[int], T]) -> None:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import select
 import socket
-from typing import TypeVar
-
-F = TypeVar("F", bound=int | socket.socket)
 
 
-def readable(*files: F, seconds: float | None = None) -> list[F]:
+def readable[F: int | socket.socket](*files: F, seconds: float | None = None) -> list[F]:
     """Wait until some of ``files`` are readable or at EOF, and return those. Return an empty list after ``seconds``."""
     poll = select.poll()
     for f in files:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def skip_reset(receive: Callable[[], T]) -> T:
+def skip_reset[T](receive: Callable[[], T]) -> T:
     """Call ``receive``, and again after ECONNRESET. A peer that closes with unread input causes that once, ahead of its queued packets."""
     try:
         return receive()

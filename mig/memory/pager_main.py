@@ -20,7 +20,7 @@ from typing import Any
 
 from mig import faults, logs, process_names, timeouts, wire
 from mig.faults import Fault, InjectedFault
-from mig.kernel import libc, uffd
+from mig.kernel import libc, portable, uffd
 from mig.memory.pager import fd_holder
 from mig.memory.pager.eventlog import EventLog
 from mig.memory.pager.pager import Pager
@@ -107,12 +107,12 @@ class Process:
             os._exit(1)
         for fd in self.holders:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(fd, signal.SIGKILL)
+                portable.pidfd_send_signal(fd, signal.SIGKILL)
 
     def _start_holder(self) -> int:
         """Start another fd holder, and return its pidfd."""
         pid = fd_holder.start(self.start.keeper, self.cell)
-        fd = os.pidfd_open(pid)
+        fd = portable.pidfd_open(pid)
         self.holders[fd] = pid
         return fd
 

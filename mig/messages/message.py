@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import cache
 from inspect import get_annotations
 from types import NoneType, SimpleNamespace
-from typing import Any, ClassVar, Self, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, ClassVar, Self, get_args, get_origin, get_type_hints, is_typeddict
 
 from mig.model import Mapped
 
@@ -60,10 +60,7 @@ class Message:
         return cls(**given)
 
 
-M = TypeVar("M", bound=Message)
-
-
-def read(m: Mapping[str, Any] | None, *known: type[M]) -> M | None:
+def read[M: Message](m: Mapping[str, Any] | None, *known: type[M]) -> M | None:
     """Parse ``m`` as one of the ``known`` message classes; return None if it is none of them. Raises as :meth:`Message.from_map`."""
     if m is not None:
         op = m.get("op", "")

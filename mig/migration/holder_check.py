@@ -13,7 +13,6 @@ from mig.errors import MoveFailed
 from mig.faults import Fault, reach
 from mig.inspect.late_holders import LateHolders
 from mig.messages.home import Notice
-from mig.tasks import wait_for
 
 _FAILED = "home could not verify that no other process has begun to share its files during its move ({!r})"
 
@@ -45,7 +44,7 @@ class HolderCheck:
     async def notices(self) -> list[Notice]:
         """After the commit, wait for the search, which needs the frozen original. Return what the guest's user must be told."""
         try:
-            error = await wait_for(self._last, timeouts.FACTS()) if self._last is not None else None
+            error = await asyncio.wait_for(self._last, timeouts.FACTS()) if self._last is not None else None
         except TimeoutError as e:
             error = e
         if error is not None:

@@ -9,7 +9,7 @@ import mmap
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from mig import timeouts, wire
 from mig.cpu.features import Abilities
@@ -39,10 +39,7 @@ from mig.messages.migration import (
 )
 from mig.model import NodeInfo, ProcessFacts
 from mig.network.plain import Saved
-from mig.tasks import wait_for
 from mig.trust import links
-
-M = TypeVar("M", bound=Message)
 
 CHUNK = 1 << 20
 MAX_IMAGES = 1 << 44
@@ -150,7 +147,7 @@ class Destination:
         await wire.asend(self.sock, **LookUp(names=names, mapped=mapped).to_map())
         await self._expect(LookedUp)
 
-    async def _expect(self, due: type[M]) -> M:
+    async def _expect[M: Message](self, due: type[M]) -> M:
         if self.sock is None:
             raise EOFError("no connection")
         try:
@@ -318,7 +315,7 @@ class Destination:
         s = await self._connect()
         try:
             await wire.asend(s, **question.to_map())
-            return await wait_for(wire.arecv(s), timeouts.VERDICT(self.node.patience))
+            return await asyncio.wait_for(wire.arecv(s), timeouts.VERDICT(self.node.patience))
         finally:
             s.close()
 
@@ -339,7 +336,7 @@ class Destination:
             return
         try:
             await wire.asend(self.sock, **Abort().to_map())
-            while (await wait_for(wire.arecv(self.sock), timeouts.ABORTED(self.node.patience))).get("op") != Aborted.op:
+            while (await asyncio.wait_for(wire.arecv(self.sock), timeouts.ABORTED(self.node.patience))).get("op") != Aborted.op:
                 pass  # an answer to an earlier step was still on its way
         except (OSError, EOFError, TimeoutError):
             pass  # it sees the end of the connection, which means abort as well

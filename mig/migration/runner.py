@@ -21,7 +21,6 @@ from mig.migration import machine as m
 from mig.model import MoveResult
 from mig.os_errors import explain_exception
 from mig.records import record
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -165,7 +164,7 @@ class Runner:
                 self.progress("go")
                 began = time.monotonic()
                 try:
-                    await wait_for(self.actions.send_go(), timeouts.GO())
+                    await asyncio.wait_for(self.actions.send_go(), timeouts.GO())
                     self.result.spent["go"] = time.monotonic() - began
                 except Exception as e:  # GO may have arrived, so only the destination knows the outcome
                     if not isinstance(e, (OSError, EOFError, MigError)):
@@ -201,7 +200,7 @@ class Runner:
             elif step is m.Step.LOCKS:
                 await self._await_locks(self._step, limit)
             else:
-                await wait_for(self._step, limit)
+                await asyncio.wait_for(self._step, limit)
         except asyncio.CancelledError:
             if not self._cancel:
                 raise

@@ -12,13 +12,10 @@ import os
 import struct
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from mig import paths
 from mig.kernel.fullio import pread_all, pwrite_all
 from mig.tasks import next_beat
-
-T = TypeVar("T")
 
 _RECORD = struct.Struct("=d16s")
 _UNFINISHED = bytes(16)
@@ -36,7 +33,7 @@ class SharedScan:
         self._path = f"{paths.RUN}/scan-{name}"
         self._digest, self._valid_at = b"", 0.0
 
-    def run(self, scan: Callable[[], T]) -> T:
+    def run[T](self, scan: Callable[[], T]) -> T:
         """Return the result of ``scan``, whose ``repr`` must show all of it, and publish its digest."""
         self._digest, began = b"", time.monotonic()
         self._write(began, _UNFINISHED)

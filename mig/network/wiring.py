@@ -10,7 +10,6 @@ import logging
 import os
 import secrets
 import socket
-from typing import TypeVar
 
 from mig.kernel.netlink import Message
 from mig.network import external_contact, large_segments, nft, rejects, rules
@@ -21,7 +20,6 @@ from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
 
-Part = TypeVar("Part", Queue, nft.Table, socket.socket)
 
 _MARK = 0x6D690000
 _SO_SNDBUFFORCE = 32
@@ -65,7 +63,7 @@ class Wiring:
             self.close()
             raise
 
-    def _with(self, part: Part) -> Part:
+    def _with[Part: (Queue, nft.Table, socket.socket)](self, part: Part) -> Part:
         self._parts.callback(part.close)
         return part
 

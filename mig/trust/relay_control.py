@@ -12,6 +12,7 @@ import subprocess
 import threading
 
 from mig import paths, timeouts
+from mig.kernel import portable
 from mig.kernel.ready import readable
 from mig.records import record
 from mig.trust import store
@@ -209,7 +210,7 @@ def carry_fuse(ours: socket.socket, device: int, down: int, generations: int) ->
 def abort_on_death(abort: int) -> None:
     """Make the relay write to ``abort``, that file of a mount in fusectl, when this process dies (``watchdog.c``). Raises ``OSError``."""
     with contextlib.ExitStack() as stack, _lock:
-        stack.callback(os.close, owner := os.pidfd_open(os.getpid()))
+        stack.callback(os.close, owner := portable.pidfd_open(os.getpid()))
         stack.callback(os.close, stat := os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC))
         socket.send_fds(_running().control, [_ORDER.pack(0, _WATCHDOG)], [owner, stat, abort])
 

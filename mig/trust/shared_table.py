@@ -6,12 +6,10 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class Shared(Generic[T]):
+class Shared[T]:
     """A table in a JSON file. ``form`` and ``parse`` convert it to and from JSON data; ``empty`` is returned while the file is missing."""
 
     def __init__(self, path: Path, empty: T, form: Callable[[T], Any], parse: Callable[[Any], T]) -> None:

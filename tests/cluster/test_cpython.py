@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from omdev.setup.unpacked import SYSTEM_PYTHON
 
 from mig.errors import MigError
 from tests.support.lab.helpers import GUESTS
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 USER = 1000
 TOP = "/var/tmp/cpython"
-LIB = f"usr/lib/python3.{sys.version_info.minor}/test"
+LIB = f"usr/lib/{SYSTEM_PYTHON}/test"
 MODULES = [
     "test_os", "test_posix", "test_stat", "test_fcntl", "test_file", "test_fileio", "test_io", "test_mmap", "test_tempfile", "test_shutil",
     "test_pathlib", "test_glob", "test_filecmp", "test_fileinput", "test_posixpath.PosixPathTest", "test_tarfile", "test_zipfile",

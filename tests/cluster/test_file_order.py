@@ -14,7 +14,7 @@ CASES = [pytest.param(0, 100, marks=pytest.mark.thorough), *(pytest.param(seed, 
 @pytest.mark.parametrize(("seed", "turns"), CASES)
 def test_all_agree_with_the_model(lab: Any, seed: int, turns: int) -> None:
     top = f"/tmp/file-order-{seed}"
-    first = lab.spawn("n1", ["python3", str(GUESTS / "file_order.py"), top, str(seed), str(turns)], 1000)
+    first = lab.spawn("n1", ["/usr/bin/python3", str(GUESTS / "file_order.py"), top, str(seed), str(turns)], 1000)
     lab.wait_for(lambda: "\n" in lab.output("n1", first), "the PIDs of the guests")
     guests = [int(pid) for pid in lab.output("n1", first).split()]
     for pid, host in zip(guests, ("n2", "n3"), strict=True):
@@ -53,7 +53,7 @@ print(sizes, guest.returncode)
 
 @pytest.mark.thorough
 def test_a_guest_that_reads_its_own_writes_sees_a_truncation_by_name(lab: Any) -> None:
-    assert lab.run("n1", ["python3", "-c", _TRUNCATES], 1000, check=True).stdout == "{1} 0\n"
+    assert lab.run("n1", ["/usr/bin/python3", "-c", _TRUNCATES], 1000, check=True).stdout == "{1} 0\n"
 
 
 _INSTALLS = """
@@ -103,4 +103,4 @@ print(wrong, guest.returncode)
 
 @pytest.mark.thorough
 def test_a_guest_that_is_moved_while_it_scans_a_directory_sees_each_change(lab: Any) -> None:
-    assert lab.run("n1", ["python3", "-c", _SCANS], 1000, check=True).stdout == "0 0\n"
+    assert lab.run("n1", ["/usr/bin/python3", "-c", _SCANS], 1000, check=True).stdout == "0 0\n"

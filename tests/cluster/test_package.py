@@ -9,10 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from omtools.setup import system_python
 
 from tests.cluster.conftest import LabUnderTest, make_name
+from tests.support.lab.helpers import COUNT
 from tests.support.lab.systemd_node import Booted
-from tests.support.lab.systemd_pair import Pair
+from tests.support.lab.systemd_pair import Pair, counted
 
 ROOT = Path(__file__).parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -72,8 +74,15 @@ def test_it_is_installed_upgraded_and_removed_under_running_guests(machine: Boot
     machine.wait_for("ActiveState", "active", "omdiscd-criu")
     pair = Pair(machine)
 
-    before = machine.show("MainPID")
     machine.run("cp", str(packages[1]), "/root/")
+    without_python = f"mount --bind /dev/null {Path(sys.executable).resolve()}; ! dpkg -i /root/{packages[1].name} 2>&1"
+    said = machine.run("unshare", "--mount", "sh", "-ec", without_python).stdout
+    assert f"needs python{system_python.VERSION} in /usr/bin or /usr/local/bin" in said
+    assert machine.run("dpkg-query", "-Wf", "${db:Status-Status}", NAME).stdout == "installed"
+    machine.wait_for("SubState", "running")
+    pair.go_on()
+
+    before = machine.show("MainPID")
     dpkg(machine, "-i", f"/root/{packages[1].name}")
     machine.wait_for("SubState", "running")
     assert machine.show("MainPID") != before
@@ -96,3 +105,45 @@ def test_it_is_installed_upgraded_and_removed_under_running_guests(machine: Boot
     dpkg(machine, "-P", NAME)
     assert files(machine) <= ({"/run/criu.kdat"} if Path("/usr/sbin/criu").exists() else set())  # another CRIU needs it too
     assert "mospam" not in machine.sh("cat /etc/pam.d/*")
+
+
+PLUG_IN = """cd $(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+mkdir idle-1.dist-info
+printf 'Name: idle\\nVersion: 1\\n' > idle-1.dist-info/METADATA
+printf '[openmosix.policies]\\nidle = idle:Idle\\n' > idle-1.dist-info/entry_points.txt
+printf 'from mig.economy.policies.none import Stay\\nclass Idle(Stay): pass\\n' > idle.py
+echo 'policy = "idle"' >> /etc/mig/omdiscd.toml"""
+
+
+@pytest.mark.long
+def test_jobs_and_plug_ins_outlive_the_upgrade_from_the_system_python(own_lab, packages, tmp_path) -> None:
+    """The package of version 0.1.0 ran under the distribution's python3, and so do its agents and keepers after the upgrade."""
+    subprocess.run(f"git -C '{ROOT}' archive 30fae3e | tar -x", shell=True, cwd=tmp_path, check=True)
+    subprocess.run(["make", "-s", "deb"], cwd=tmp_path, env={"PATH": "/usr/bin:/bin"}, check=True)
+    (old,) = tmp_path.glob("dist/*.deb")
+    lab = own_lab("--no-wait", nodes=2)
+    machine = Booted(lab, f"{INSTALL.format(package=old)}\n{PLUG_IN}", PATH)
+    machine.wait_for("ActiveState", "active", "omdiscd-criu")
+    pair = Pair(machine)
+    machine.sh(f"systemd-run -q --unit=saved -p StandardOutput=file:/root/saved {COUNT} 0.1 7 /root/end-saved")
+    saved = machine.show("MainPID", "saved")
+    lab.wait_for(lambda: counted(machine.sh("cat /root/saved", check=False)), "it runs")
+    machine.run("migrate", saved, "n2")
+
+    machine.run("cp", str(packages[0]), "/root/")
+    dpkg(machine, "--force-confold", "-i", f"/root/{packages[0].name}")
+    machine.wait_for("SubState", "running")
+    lab.wait_for(lambda: machine.peers() == {"n1", "n2"} and machine.sh("mosps -a").count(" n2 ") == 3, "omdiscd has found the guests")
+    assert machine.sh(f"readlink /proc/{machine.show('MainPID')}/exe").strip() == str(Path(sys.executable).resolve())
+    assert 'policy = "idle"' in machine.sh("omdiscd --check-config")
+    for to in ("home", "n2"):
+        machine.run("migrate", str(pair.job), to)
+        lab.run("n2", ["migrate", str(pair.guest), "n1" if to == "n2" else to], check=True)
+    pair.go_on()
+    pair.end()
+
+    machine.run("migrate", "--checkpoint", saved)
+    lab.kill("n2")  # the old agent restarts the job with a helper that it has not imported
+    machine.sh("touch /root/end-saved")
+    machine.wait_for("ExecMainStatus", "7", "saved")
+    assert counted(machine.sh("cat /root/saved"))

@@ -98,7 +98,7 @@ def test_a_shells_watchdog_runs_as_long_as_its_parent(lab: Any, prefix: str) -> 
 @pytest.mark.parametrize("send", ["os.kill(p, 9)", "os.kill(p, 19)", "signal.pidfd_send_signal(os.pidfd_open(p), 15)"])
 def test_a_signal_for_the_parent_is_reported_and_harms_nothing(lab: Any, send: str) -> None:
     program = f"import os, signal, sys; p = os.getppid(); open('/proc/locks'); input(); {send}; sys.exit(7)"
-    command = ["mosrun", "-q", "-N", "n2", "python3", "-Sc", program]
+    command = ["mosrun", "-q", "-N", "n2", "/usr/bin/python3", "-Sc", program]
     with servant(lab) as s:
         s.do(f"import subprocess; p = subprocess.Popen({command}, stdin=-1, stderr=-1, text=True)")
         lab.wait_for(lambda: lab.events("n1", kind="error", pid=s.ask("p.pid")), "it runs there")

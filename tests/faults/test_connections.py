@@ -129,7 +129,7 @@ def test_a_copy_that_dies_slowly_at_home_takes_nobody_along(lab: LabUnderTest, c
     with ThreadPoolExecutor(1) as pool:
         moved = pool.submit(lab.run, HOME, ["migrate", str(server), "home"])
         faults.wait(HOME, "at_barrier")
-        holder = lab.spawn(HOME, ["python3", "-S", "-c", HOLD, str(talk.port)], uid=0)
+        holder = lab.spawn(HOME, ["/usr/bin/python3", "-S", "-c", HOLD, str(talk.port)], uid=0)
         lab.wait_for(lambda: lab.output(HOME, holder) == "held\n", "the copy's socket is held")
         faults.clear(HOME, "at_barrier")
         assert moved.result().returncode == 4

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job, events
 from tests.guests.build import Guests
@@ -28,11 +28,11 @@ def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after
     """The CRIU of that node, so many seconds after it has taken the title of its work; False where it was ``over`` before."""
     while not over():
         for pid in [h.pid for h in helpers(lab) if (h.node, h.kind) == (node, "criu")]:
-            with contextlib.suppress(OSError), open(os.pidfd_open(pid)) as it:
+            with contextlib.suppress(OSError), open(portable.pidfd_open(pid)) as it:
                 while title := Path(f"/proc/{pid}/cmdline").read_bytes():
                     if b"criu: " in title:
                         time.sleep(after)
-                        signal.pidfd_send_signal(it.fileno(), signal.SIGKILL)
+                        portable.pidfd_send_signal(it.fileno(), signal.SIGKILL)
                         return True
                     time.sleep(0.0005)
     return False

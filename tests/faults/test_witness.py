@@ -48,7 +48,7 @@ class Witness:
         self.node, self.reports = HOME, f"{self.directory}/reports"
         self._read = set()
         lab.run(HOME, ["mkdir", self.directory], 1000, check=True)
-        command = [*mosrun, "python3", "-S", str(GUESTS / "witness.py"), self.directory]
+        command = [*mosrun, "/usr/bin/python3", "-S", str(GUESTS / "witness.py"), self.directory]
         self.pid = lab.spawn(HOME, ["sh", "-c", 'exec "$@" >log 2>&1', "sh", *command], 1000, cwd=self.directory)
         lab.wait_for(lab.path(HOME, self.reports).exists, "it is ready")
         self._asked = time.monotonic()

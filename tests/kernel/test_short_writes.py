@@ -17,7 +17,7 @@ from omtools import pam_files
 from mig import native
 from mig.criu import hide_memory
 from mig.deputy.convert import write_code
-from mig.kernel import libc, pagemap, procfs
+from mig.kernel import libc, pagemap, portable, procfs
 from mig.memory.frames import PAGE
 from mig.memory.source.pusher import Memory, MemoryLost
 
@@ -59,7 +59,7 @@ def test_a_pam_file_that_does_not_fit_stays_as_it_was(two_pages: int, monkeypatc
 
 
 def test_code_that_does_not_fit_its_mapping() -> None:
-    with open(os.memfd_create("code"), "r+b") as file:
+    with open(portable.memfd_create("code"), "r+b") as file:
         file.truncate(2 * PAGE)
         with mmap.mmap(file.fileno(), 2 * PAGE, mmap.MAP_PRIVATE) as memory, pytest.raises(OSError):
             file.truncate(PAGE)

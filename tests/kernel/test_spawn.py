@@ -16,7 +16,7 @@ import pytest
 from omdiscd.guests.forkserver import ForkServer
 
 from mig import timeouts
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.ready import readable
 from tests.support.waiting import some
 
@@ -182,7 +182,7 @@ def test_a_helper_of_the_nursery(module: Path, tmp_path: Path) -> None:
             assert said["pid"] == said["sid"] == pid and said["ppid"] == b.server.pid and said["cwd"] == "/" and said["mark"] == "x"
             assert said["title"] and said["argv"][1] == str(said["fds"][3])
             with pytest.raises(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, 0)
+                portable.pidfd_send_signal(pidfd, 0)
             os.close(pidfd)
             os.close(r)
         assert "on purpose" in (tmp_path / "log").read_text()
@@ -198,13 +198,13 @@ def test_a_fork_that_reads_a_pending_exit_report_keeps_the_server(module: Path, 
         server = b.server.pid
         with open(tmp_path / "log", "ab") as out:
             first, pidfd = b.server.fork("sleeps", [], (), dict(os.environ), out.fileno())
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            portable.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
             readable(b.server._sock)
             await asyncio.sleep(0)  # the loop has queued the socket's reader behind this task
             _, pidfd = b.server.fork("sleeps", [], (), dict(os.environ), out.fileno())
         await b.until(lambda: first in b.told)
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        portable.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
         assert b.server.pid == server
 
@@ -231,7 +231,7 @@ def test_a_nursery_that_dies_is_replaced_and_its_helpers_live(module: Path, tmp_
         os.close(after[1])
         os.close(after[2])
         assert procfs.state(pid) not in (None, "Z"), "a helper outlives its nursery"
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        portable.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
 
     with_nursery(life)

@@ -1,6 +1,6 @@
 """The machines' disks: a small ordinary Debian of each release, made once and kept in the user's cache directory.
 
-A machine has no way out, so what the project's package needs of Debian is there already.
+A machine has no way out, so what the project's package needs of Debian is there already, and so is the Python that runs the tests.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from omtools.setup import debian
+from omtools.setup import debian, system_python
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "openmosix-machines"
 _PACKAGES = (
@@ -88,7 +89,7 @@ class Image:
 def image(release: str, package: Path, more: tuple[str, ...] = ()) -> Image:
     """Return the disk of a Debian release with ``more`` packages, on which ``package`` can be installed. Making one takes a minute."""
     depends = subprocess.run(["dpkg-deb", "-f", package, "Depends", "Recommends"], check=True, capture_output=True, text=True).stdout
-    digest = hashlib.sha256((Path(__file__).read_text() + depends + " ".join(more)).encode()).hexdigest()[:12]
+    digest = hashlib.sha256((Path(__file__).read_text() + depends + sys.version + " ".join(more)).encode()).hexdigest()[:12]
     name = "+".join([release, *more[:1]])
     found = CACHE / f"{name}-{digest}"
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -113,6 +114,7 @@ def _make(release: str, package: Path, more: tuple[str, ...], new: Path) -> None
         f"--customize-hook={_FETCH.format(package=package)}", f"--customize-hook={_INSTALL}",
         release, root, f"deb {signed}{source.uri} {release} main",
     )  # fmt: skip
+    system_python.copy_interpreter(root)
     _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "machines", "-f", Image(new).key)
     public = Path(f"{Image(new).key}.pub").read_text()
     keys = {"root/.ssh/authorized_keys": public, "etc/skel/.ssh/authorized_keys": public}

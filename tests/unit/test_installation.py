@@ -18,12 +18,12 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("prefix", "modules", "kind"),
     [
-        ("/usr", "/usr/lib/python3/dist-packages", "package"),
-        ("/usr/local", "/usr/local/lib/python3.13/dist-packages", "python"),
-        ("/opt/mig", "/opt/mig/lib/python3.11/site-packages", "python"),
+        ("/usr", "/usr/lib/mig/lib/python3.14/site-packages", "package"),
+        ("/usr/local", "/usr/local/lib/python3.14/dist-packages", "python"),
+        ("/opt/mig", "/opt/mig/lib/python3.14/site-packages", "python"),
         (f"{ROOT}/.venv", f"{ROOT}", "clone"),
-        (f"{ROOT}/.venv", f"{ROOT}/.venv/lib/python3.11/site-packages", "clone"),
-        ("/home/ann/.venv", "/home/ann/.venv/lib/python3.11/site-packages", "python"),
+        (f"{ROOT}/.venv", f"{ROOT}/.venv/lib/python3.14/site-packages", "clone"),
+        ("/home/ann/.venv", "/home/ann/.venv/lib/python3.14/site-packages", "python"),
     ],
 )
 def test_kinds(prefix: str, modules: str, kind: str) -> None:
@@ -38,7 +38,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     mosctl = prefix / "bin" / "mosctl"
     mosctl.write_text('#!/bin/sh\necho typed: "$@"\n')
     mosctl.chmod(0o755)
-    monkeypatch.setattr(paths, "MODULES", prefix / "lib" / "python3.11" / "site-packages")
+    monkeypatch.setattr(paths, "MODULES", prefix / "lib" / "python3.14" / "site-packages")
     return prefix
 
 
@@ -61,7 +61,8 @@ def test_the_command_of_a_remedy_can_be_typed(elsewhere: Path, monkeypatch: pyte
 
 
 def test_a_package_brings_its_helpers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paths, "MODULES", Path("/usr/lib/python3/dist-packages"))
+    monkeypatch.setattr(paths, "MODULES", Path("/usr/lib/mig/lib/python3.14/site-packages"))
+    assert paths.prefix() == Path("/usr")
     assert installation.remedy("helpers") == "run `apt-get install --reinstall openmosix-userspace`"
 
 

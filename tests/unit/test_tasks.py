@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from mig.tasks import lasting, paced, poll, wait_for
+from mig.tasks import lasting, paced, poll
 
 
 def test_a_part_that_fails_begins_anew(caplog: pytest.LogCaptureFixture) -> None:
@@ -54,20 +54,3 @@ def test_an_expensive_scan_skips_beats() -> None:
         return time.monotonic() - scanned
 
     assert asyncio.run(pause_after_scan()) >= 0.2
-
-
-def test_a_wait_is_cancelled_even_as_it_completes() -> None:
-    """A polling loop that misses its cancellation keeps omdiscd from exiting."""
-
-    async def is_cancelled(turns: int) -> bool:
-        event = asyncio.Event()
-        waiting = asyncio.ensure_future(wait_for(event.wait(), 600))
-        await asyncio.sleep(0.001)
-        event.set()
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        was_running = waiting.cancel()
-        await asyncio.wait([waiting])
-        return waiting.cancelled() == was_running
-
-    assert all(asyncio.run(is_cancelled(turns)) for turns in range(5))

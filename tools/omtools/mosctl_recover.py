@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from mig import process_names
 from mig.checkpoints import CUT_OFF
@@ -28,7 +28,6 @@ from mig.kernel import libc, procfs
 from mig.kernel.fullio import write_all
 from omtools.client import Client, Lost
 
-T = TypeVar("T")
 Placeholder = tuple[int, socket.socket]
 """The PID of the child that becomes the job's deputy, and a socket at whose close it exits."""
 Fork = Callable[[Callable[[], int]], Placeholder]
@@ -61,7 +60,7 @@ class Pump(threading.Thread):
         os.close(self._to)
 
 
-def _when_ready(fd: int, events: int, call: Callable[[], T]) -> T:
+def _when_ready[T](fd: int, events: int, call: Callable[[], T]) -> T:
     """Repeat ``call`` until it does not block: whoever shares ``fd`` may have set O_NONBLOCK."""
     (poll := select.poll()).register(fd, events)
     while True:

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 from mig import timeouts
 from mig.errors import MigError
+from mig.kernel import libc
 from mig.kernel.fullio import write_all
 from omtools.client import Client
 
@@ -37,7 +38,7 @@ def _ask(pid: int, flags: dict[str, Any], answer: int) -> NoReturn:
     try:
         if not os.fork():
             os.closerange(0, answer)  # what it kept open would count as shared with the command
-            os.closerange(answer + 1, os.sysconf("SC_OPEN_MAX"))
+            libc.close_range(answer + 1)
             error = None
             try:
                 with Client() as client:

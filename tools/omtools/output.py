@@ -52,14 +52,6 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
             found = super()._get_option_tuples(option_string)
             return [match for match in found if match[1] not in _NEWER_OPTIONS] or found
 
-        def _match_arguments_partial(self, actions: Sequence[argparse.Action], arg_strings_pattern: str) -> list[int]:
-            """Let an optional positional argument follow an option.  Python 3.11 takes it as absent at the first option ("O")."""
-            counts = super()._match_arguments_partial(actions, arg_strings_pattern)
-            if arg_strings_pattern[sum(counts) :].startswith("O"):
-                while counts and not counts[-1]:
-                    counts.pop()
-            return counts
-
     p = Parser(prog=prog, description=description, epilog=status, formatter_class=Formatter)
     p.add_argument("--version", action="version", version=f"{prog} {__version__}")
     return p

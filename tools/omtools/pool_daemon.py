@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from mig import paths, timeouts
 from mig.config import Config
@@ -22,7 +21,6 @@ from mig.errors import MigError, NoDaemon
 from mig.kernel import ports
 from omtools.client import Client, Lost
 
-T = TypeVar("T")
 _UNIT = "omdiscd.service"
 _NO_SUCH_UNIT = 5
 _POLL_S = 0.1
@@ -98,7 +96,7 @@ def command() -> str:
     return "omdiscd" if shutil.which("omdiscd") or not os.path.exists(beside) else shlex.quote(beside)
 
 
-def ask(question: Callable[[Client], T | None]) -> T | None:
+def ask[T](question: Callable[[Client], T | None]) -> T | None:
     """Call ``question`` with a new client until it returns something other than None, while omdiscd starts. Return None on timeout."""
     end = time.monotonic() + timeouts.STARTED()
     while time.monotonic() < end:

@@ -19,7 +19,6 @@ from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError
 from mig.memory.modes import WORTH_PRECOPY
 from mig.model import NodeInfo
-from mig.tasks import wait_for
 from omdiscd.balance.candidates import Candidates
 from omdiscd.balance.confined import ConfinedGuests
 from omdiscd.balance.shares import Shares
@@ -140,7 +139,7 @@ class Balancer:
             if not (self.moves_steps and self.jobs.table and (is_new or self.sampler.runnable > cpus)):
                 steps.clear()
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(self.jobs.added.wait(), self.config.sample_s if self.jobs.table else None)
+                    await asyncio.wait_for(self.jobs.added.wait(), self.config.sample_s if self.jobs.table else None)
                 continue
             began = time.thread_time()
             steps.scan()

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from mig import paths
 from mig.economy.steps import Kind, Step
 from mig.kernel import procfs
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 from omdiscd.balance.balancer import Balancer
 from omdiscd.balance.exec_watch import Program
 from omdiscd.balance.starts import Starts
@@ -49,7 +49,7 @@ class StepStarts:
                 self._steps.changed.clear()
                 self._watch(self._wanted())
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(self._steps.changed.wait(), _REVIEW_S if self._watches else None)
+                    await asyncio.wait_for(self._steps.changed.wait(), _REVIEW_S if self._watches else None)
         finally:
             self._watch({})
 

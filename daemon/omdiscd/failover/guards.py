@@ -21,12 +21,13 @@ from mig.guard import state as guard_state
 from mig.guard.client import SILENT, ask, clock
 from mig.guard.quorum import MARGIN_S, PERMIT_S
 from mig.guard.state import Guarded
+from mig.kernel import portable
 from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.keeper_orders import End
 from mig.messages.message import Message, read
 from mig.model import NodeInfo
-from mig.tasks import Tasks, beat, lasting, wait_for
+from mig.tasks import Tasks, beat, lasting
 from mig.trust.store import Peer
 from omdiscd.events import Events
 from omdiscd.failover import restart
@@ -114,7 +115,7 @@ class Guards:
             line = self._lease_conns.get(kept.name)
             if then.free and line is not None and line.fileno() >= 0:
                 with contextlib.suppress(OSError, TimeoutError):
-                    await wait_for(wire.asend(line, **nodes.Permit(ok=True, free=True).to_map()), MARGIN_S)
+                    await asyncio.wait_for(wire.asend(line, **nodes.Permit(ok=True, free=True).to_map()), MARGIN_S)
 
     def _refusals(self, wish: nodes.WouldGuard, peer: Peer) -> list[str]:
         """Return the reasons why this node refuses to guard a job. They include the access rules for guests."""
@@ -217,7 +218,7 @@ class Guards:
         if reasons := self._refusals(nodes.WouldGuard(pid=about.pid, uid=about.uid, gid=about.gid), peer):
             raise ValueError("; ".join(reasons))
         self._until[g.job] = clock() + PERMIT_S + MARGIN_S
-        fd = os.memfd_create("mig-about", os.MFD_CLOEXEC)
+        fd = portable.memfd_create("mig-about")
         try:
             write_all(fd, wire.dumps(m.about))
             os.lseek(fd, 0, os.SEEK_SET)

@@ -20,7 +20,7 @@ from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
-from mig.kernel import libc, pidfd, priority
+from mig.kernel import libc, pidfd, portable, priority
 from mig.model import ProcessId
 from mig.tasks import Tasks
 from omdiscd.events import Events
@@ -199,7 +199,7 @@ async def _run(kept: CheckpointDir, about: About, events: Events) -> None:
         events.add("recover", pid=about.pid, comm=about.comm, outcome="failed", error=str(e), reason=f"{kept.name} stays")
         return
     log.info("%s is restarted from its checkpoint %s; it writes to %s", what, kept.name, file)
-    with open(os.pidfd_open(child.pid), "rb", buffering=0) as exited:
+    with open(portable.pidfd_open(child.pid), "rb", buffering=0) as exited:
         await eventloop.readable(exited.fileno())
     if status := child.wait():
         events.add("recover", pid=about.pid, comm=about.comm, outcome="ended", status=status, reason=f"its last output is in {file}")

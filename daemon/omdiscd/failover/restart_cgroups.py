@@ -17,7 +17,6 @@ from mig.agent.cgroups import Placement
 from mig.kernel import hierarchies
 from mig.kernel.cgroup import Cgroup, leave_unit
 from mig.kernel.cgroup_limits import Limits
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +56,7 @@ async def _scope(uid: int, limits: Limits) -> AsyncIterator[list[Path]]:
     assert placeholder.stdout is not None
     try:
         output = b""
-        while (line := await wait_for(placeholder.stdout.readline(), timeouts.HELPER())) != b"ready\n":
+        while (line := await asyncio.wait_for(placeholder.stdout.readline(), timeouts.HELPER())) != b"ready\n":
             output += line
             if not line:
                 raise OSError(f"systemd-run: {output.decode(errors='replace').strip()}")

@@ -12,7 +12,7 @@ from mig.checkpoints.files import outdated
 from mig.homefs.undo import records
 from mig.kernel import pidfd
 from mig.model import ProcessId
-from mig.tasks import paced, wait_for
+from mig.tasks import paced
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class StoppedJobs:
     async def scan_at_shutdown(self) -> None:
         """Like :meth:`scan`, but neither fail nor wait for a file system that hangs."""
         try:
-            await wait_for(self.scan(), _SHUTDOWN_S)
+            await asyncio.wait_for(self.scan(), _SHUTDOWN_S)
         except OSError as e:  # includes the timeout
             log.warning("the last changes to the temporary files of stopped jobs are not recorded: %r", e)
 

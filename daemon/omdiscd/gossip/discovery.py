@@ -18,7 +18,6 @@ from mig.model import NodeInfo
 from mig.pool import wire
 from mig.pool.message import ACK, PING, Message
 from mig.pool.pool import GROUP, Actions, Changed, Knock, Pool, Send
-from mig.tasks import wait_for
 from mig.trust.rejected_peers import Strangers
 from omdiscd.gossip import addresses
 from omdiscd.gossip.advertised_address import AdvertisedAddress
@@ -269,6 +268,6 @@ class Discovery:
         answered = False
         with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK) as s:
             with contextlib.suppress(OSError, TimeoutError):
-                await wait_for(asyncio.get_running_loop().sock_connect(s, k.to), 2 * self.pool.timing.timeout_s)
+                await asyncio.wait_for(asyncio.get_running_loop().sock_connect(s, k.to), 2 * self.pool.timing.timeout_s)
                 answered = True
         self._apply(self.pool.knocked(clock(), k.node, answered))

@@ -33,12 +33,12 @@ from typing import NoReturn
 from mig import heap, native, process_names, progress, spawn, timeouts
 from mig.cpu import features
 from mig.criu import validate
-from mig.kernel import libc
+from mig.kernel import libc, portable
 from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
 from mig.messages import message
 from mig.messages.forkserver import NEWS, Ended, Fork, Forked, Ready
-from mig.messages.message import M, Message, fields
+from mig.messages.message import Message, fields
 
 log = logging.getLogger(__name__)
 
@@ -215,7 +215,7 @@ def _send(sock: socket.socket, m: Message, *fds: int) -> None:
     socket.send_fds(sock, [json.dumps(m.to_map()).encode()], fds)
 
 
-def _recv(sock: socket.socket, *known: type[M]) -> tuple[M, list[int]]:
+def _recv[M: Message](sock: socket.socket, *known: type[M]) -> tuple[M, list[int]]:
     """Receive the next message and its descriptors. The message's type is recognized by its first field."""
     packet, fds, _, _ = socket.recv_fds(sock, _PACKET, _FDS)
     if not packet:
@@ -315,7 +315,7 @@ def _fork(control: socket.socket, request: Fork, fds: list[int]) -> tuple[int, i
         if os.read(ready, 1) != b"g":
             os._exit(1)  # omdiscd never learned this PID
         _become(request, fds)
-    pidfd = os.pidfd_open(pid)
+    pidfd = portable.pidfd_open(pid)
     os.close(ready)
     with contextlib.suppress(ConnectionError):
         _send(control, Forked(pid=pid), pidfd)

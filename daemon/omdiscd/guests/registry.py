@@ -22,7 +22,7 @@ from mig.messages.message import Message, read
 from mig.messages.orders import Node
 from mig.messages.watch import NEWS, Costs, Event, State, Watch
 from mig.model import EventMap, GuestState, NodeInfo
-from mig.tasks import paced, wait_for
+from mig.tasks import paced
 from omdiscd.guests.new_names import NewNames
 
 log = logging.getLogger(__name__)
@@ -170,7 +170,7 @@ class Guests:
         for link in self.keepers():
             if not link.known.is_set():
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(link.known.wait(), link.since + timeouts.LOCAL() - time.monotonic())
+                    await asyncio.wait_for(link.known.wait(), link.since + timeouts.LOCAL() - time.monotonic())
 
     def _follow_rename(self, path: Path) -> bool:
         """Return whether ``path`` is the new name of a connected socket, and file its link under that name."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mig import paths, progress, standby, timeouts, wire
 from mig.errors import BadInput, MoveFailed
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.fullio import write_all
 from mig.messages.migration import KeepersRequest
 from mig.messages.standby import Wake
@@ -116,7 +116,7 @@ class Spawner:
 
     def keeper(self, conn: socket.socket, request: KeepersRequest) -> int:
         """Hand a source's connection and its request to a new keeper; returns its pid.  Our copy of ``conn`` may be closed then."""
-        fd = os.memfd_create("mig-request", os.MFD_CLOEXEC)
+        fd = portable.memfd_create("mig-request")
         try:
             write_all(fd, wire.dumps(request.to_map()))
             os.lseek(fd, 0, os.SEEK_SET)
@@ -166,7 +166,7 @@ class Spawner:
                 child = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, env=env, cwd="/", pass_fds=fds, start_new_session=True
                 )
-                pid, pidfd = child.pid, os.pidfd_open(child.pid)
+                pid, pidfd = child.pid, portable.pidfd_open(child.pid)
         self.pids.add(pid)
         self._names[pid] = " ".join([module, *args[:2]])
         asyncio.get_running_loop().add_reader(pidfd, self._ended, pidfd, pid, child)

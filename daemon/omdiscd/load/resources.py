@@ -19,8 +19,8 @@ from mig.kernel.pidfd import boot_id
 
 _INITIAL_PIDNS = 0xEFFFFFFC
 """Inode of the initial pid namespace (PROC_PID_INIT_INO): there /proc shows the whole machine."""
-_STANDARD = 80.0
-"""Rounds of :func:`_work` per second on the reference CPU under CPython 3.11. One virtual AMD EPYC core scores 1.09 to 1.11 (six runs)."""
+_STANDARD = 74.0
+"""Rounds of :func:`_work` per second on the reference CPU under CPython 3.14. Nodes of version 0.1.0 use 80, under Debian's 3.11."""
 
 
 @functools.cache

@@ -26,7 +26,7 @@ from mig.memory.modes import LEAVING
 from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.messages.node_control import Gone
 from mig.model import GuestState, NodeInfo
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.moves.mover import Mover
@@ -142,7 +142,7 @@ class Evictor:
                 self._poll()
                 has_work = any(self.wanted or (k.state and k.state.state != "running") for k in self.here())
                 with contextlib.suppress(TimeoutError):  # an arrival or an eviction request sets the event
-                    await wait_for(self._wake.wait(), POLL_S if has_work else None)
+                    await asyncio.wait_for(self._wake.wait(), POLL_S if has_work else None)
                 self._wake.clear()
         finally:
             self._tasks.cancel()
@@ -291,7 +291,7 @@ class Evictor:
         with contextlib.suppress(OSError):
             i, answers = await k.order(Shelve() if on else Unshelve())
             try:
-                await wait_for(answers.get(), timeouts.SHELVED())
+                await asyncio.wait_for(answers.get(), timeouts.SHELVED())
             except TimeoutError:
                 log.warning("the keeper %s does not answer", k.path.stem)
             finally:

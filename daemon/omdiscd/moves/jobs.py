@@ -20,7 +20,7 @@ from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
 from mig.migration import starter
 from mig.model import GuestState, NodeInfo
-from mig.tasks import beat, wait_for
+from mig.tasks import beat
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
@@ -210,7 +210,7 @@ class Jobs:
                 given = True
                 writer.write_eof()
                 try:
-                    await wait_for(reader.read(), timeouts.HOLDER())
+                    await asyncio.wait_for(reader.read(), timeouts.HOLDER())
                 except TimeoutError:
                     raise CannotMove("the helper that held the job at its start did not release it; it stays at home") from None
 
@@ -261,7 +261,7 @@ async def _release(link: socket.socket, message: bytes) -> bool:
 
 async def _expect(reader: asyncio.StreamReader, letter: bytes, timeout: float) -> None:
     try:
-        line = await wait_for(reader.readline(), timeout)
+        line = await asyncio.wait_for(reader.readline(), timeout)
     except TimeoutError:
         raise CannotMove("the job did not call exec in time; it stays at home") from None
     if line[:1] != letter:

@@ -16,7 +16,7 @@ from mig.model import NodeInfo
 from mig.trust import links
 from omdiscd.guests.registry import Link
 
-Answers = AsyncGenerator[Message, None]
+Answers = AsyncGenerator[Message]
 """A stream of an agent's answers, each one of :data:`mig.messages.orders.ANSWERS`."""
 
 

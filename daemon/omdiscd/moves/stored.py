@@ -12,7 +12,6 @@ from mig.economy.policy import order_for_start
 from mig.economy.price import NodeView
 from mig.errors import MigError
 from mig.model import GuestState, NodeInfo
-from mig.tasks import wait_for
 from omdiscd.guests.registry import Guests
 from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
@@ -52,7 +51,7 @@ class StoredGuests:
         """Resume stored guests as memory becomes available, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._new.wait(), POLL_S if self._seen or self._stored() else None)
+                await asyncio.wait_for(self._new.wait(), POLL_S if self._seen or self._stored() else None)
             self._new.clear()
             await self.look()
 

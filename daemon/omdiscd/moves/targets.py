@@ -15,7 +15,7 @@ from mig.economy.judge import Knobs
 from mig.economy.measured import Measured
 from mig.economy.price import NodeView
 from mig.errors import BadInput
-from mig.messages.message import M, Message, read
+from mig.messages.message import Message, read
 from mig.messages.nodes import AskEvents, AskInfo, AskProcesses, Consider, Considered, Events, Info, Processes, Reserve, Reserved, Unknown
 from mig.model import NodeInfo, ProcessFacts
 from omdiscd.load.node_facts import restores
@@ -177,6 +177,6 @@ class Targets:
         m = await self.connections.request(n, question)
         return read(m, Processes) or read(m, Unknown)
 
-    async def ask_for(self, n: NodeInfo, question: Message, answer: type[M]) -> M | None:
+    async def ask_for[M: Message](self, n: NodeInfo, question: Message, answer: type[M]) -> M | None:
         """Send ``question`` to node ``n``; return its reply if that is an ``answer``, else None."""
         return read(await self.connections.request(n, question), answer)

@@ -16,7 +16,6 @@ from mig.errors import CannotMove, NotPermitted
 from mig.messages.node_control import Gone, Left, Opened
 from mig.model import NodeInfo
 from mig.records import record
-from mig.tasks import wait_for
 from omdiscd.events import Events
 from omdiscd.moves.admission import is_named
 from omdiscd.moves.evict import ADMINISTRATOR, Evictor
@@ -132,7 +131,7 @@ class AdminOrders:
                 if time.monotonic() >= deadline and self._only_small_guests_remain():
                     break
                 try:
-                    report = await wait_for(news.get(), _POLL_S)
+                    report = await asyncio.wait_for(news.get(), _POLL_S)
                 except TimeoutError:
                     continue
                 was_frozen = frozen.pop(report["here"], None) is not None

@@ -17,7 +17,7 @@ from mig import paths
 from mig.adaptive import sessions as parse
 from mig.adaptive.sessions import Session
 from mig.kernel import procfs
-from mig.tasks import beat, wait_for
+from mig.tasks import beat
 from omdiscd.load.procscan import ProcessTable
 
 log = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ async def _hint(ident: str) -> float:
         stderr=asyncio.subprocess.DEVNULL,
     )  # fmt: skip
     try:
-        out, _ = await wait_for(p.communicate(), _HINT_TIMEOUT)
+        out, _ = await asyncio.wait_for(p.communicate(), _HINT_TIMEOUT)
     except TimeoutError:
         p.kill()
         await p.wait()

@@ -20,7 +20,7 @@ from mig.messages.orders import Alone, Locked, Moved, Revive, Save, Saved
 from mig.messages.watch import Failed
 from mig.model import ProcessFacts, ProcessId
 from mig.pids import registry
-from mig.tasks import poll, wait_for
+from mig.tasks import poll
 from omdiscd.failover import restart
 from omdiscd.failover.guards import Guards, guarded
 from omdiscd.failover.results import ResultFetcher
@@ -102,7 +102,7 @@ class CheckpointOperations:
         """Wait for the exit of a lost job's agent. It outlives its deputy for a moment, and a new process ``pid`` would seem its guest."""
         if self.mover.guests.agent(pid) is not None:
             with contextlib.suppress(TimeoutError):  # the new process is then refused
-                await wait_for(poll(lambda: self.mover.guests.agent(pid) is None, 0.02), timeouts.LOCAL())
+                await asyncio.wait_for(poll(lambda: self.mover.guests.agent(pid) is None, 0.02), timeouts.LOCAL())
 
     async def _recover(self, call: Call, m: c.Recover) -> c.Recovered:
         if not m.pid:

@@ -17,7 +17,7 @@ import zmq.asyncio
 
 from mig import wire
 from mig.errors import BadInput, MigError
-from mig.messages.message import M
+from mig.messages.message import Message
 from mig.os_errors import failure, shortage
 from mig.tasks import Tasks
 from mig.trust.rejected_peers import Strangers
@@ -61,7 +61,7 @@ class Call:
         self._client.streams.add(task)
         task.add_done_callback(self._client.streams.discard)
 
-    def read(self, kind: type[M]) -> M:
+    def read[M: Message](self, kind: type[M]) -> M:
         """Decode the request as ``kind``. Raises :class:`BadInput` if a field is missing or has the wrong type."""
         try:
             return kind.from_map(self.request)

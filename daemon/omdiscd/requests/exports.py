@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from mig import timeouts
 from mig.checkpoints import disk, home_files
@@ -37,7 +36,6 @@ from omdiscd.requests.checkpoints import CheckpointOperations, find_own
 from omdiscd.requests.control import Call, Caller, Handler
 from omdiscd.requests.limits import Quota
 
-T = TypeVar("T")
 _TRANSFERS = 256
 """The most concurrent transfers of one user: a job on each CPU of a large node may reach its time limit at once."""
 _STALLED_S = 600.0
@@ -217,7 +215,7 @@ def _incoming() -> Iterator[CheckpointDir]:
         yield CheckpointDir(Path(directory, "job"))
 
 
-async def _in_own_thread(work: Callable[[], T]) -> T:
+async def _in_own_thread[T](work: Callable[[], T]) -> T:
     """Run ``work`` outside of the loop's thread pool, which a caller with a slow file system could otherwise exhaust."""
     executor = ThreadPoolExecutor(1)
     try:

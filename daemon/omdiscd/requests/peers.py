@@ -24,7 +24,6 @@ from mig.messages.services import AskFlows, Flows
 from mig.migration import journal
 from mig.model import NodeInfo, ProcessFacts
 from mig.os_errors import failure
-from mig.tasks import wait_for
 from mig.trust import links, listening
 from mig.trust.rejected_peers import Strangers
 from mig.trust.store import Peer
@@ -170,7 +169,7 @@ class PeerServer:
     async def _refuse(self, conn: socket.socket, peer: Peer, error: MigError) -> None:
         self.strangers.say(log, peer.name, error.message)
         with contextlib.suppress(OSError):
-            await wait_for(wire.asend(conn, **Failed(error=error.to_wire()).to_map()), _IDLE)
+            await asyncio.wait_for(wire.asend(conn, **Failed(error=error.to_wire()).to_map()), _IDLE)
 
     async def _request(self, conn: socket.socket, peer: Peer) -> wire.Map:
         """Read a peer's next request. Raises ``EOFError`` at the end of the stream, and after refusing a request that exceeds a limit."""
@@ -198,7 +197,7 @@ class PeerServer:
         source = peer.name
         try:
             while True:
-                m = await wait_for(self._request(conn, peer), _IDLE)
+                m = await asyncio.wait_for(self._request(conn, peer), _IDLE)
                 if m.get("op") == Prepare.op:
                     await self._receive_guest(conn, Prepare.from_map(m), peer)
                     return

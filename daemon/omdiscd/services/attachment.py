@@ -24,7 +24,6 @@ import psutil
 from mig import paths
 from mig.errors import MigError
 from mig.service_config import Service, router_id
-from mig.tasks import wait_for
 from omdiscd.services.rules import ALL_NODES
 
 _PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
@@ -142,7 +141,7 @@ class Election:
         if (process := self._process) is not None:
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 process.terminate()
-                await wait_for(process.wait(), _STOP_S)
+                await asyncio.wait_for(process.wait(), _STOP_S)
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()

@@ -16,7 +16,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
 from mig.agent.split.parent import ParentLink
 from mig.deputy import link
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, ParentExited
 
 _POLL_S = 0.25
@@ -48,7 +48,7 @@ class ParentDeath:
     async def watch_parent(self) -> None:
         """Wait for the parent's exit, and report it."""
         try:
-            pidfd = os.pidfd_open(self._first_parent)
+            pidfd = portable.pidfd_open(self._first_parent)
         except OSError:  # it has exited, or is outside our PID namespace; the pongs tell
             return
         loop, has_exited = asyncio.get_running_loop(), asyncio.Event()

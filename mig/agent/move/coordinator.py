@@ -46,7 +46,6 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error, describe
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.os_errors import failure
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +81,7 @@ class MoveCoordinator:
         g = self._guest
         if g.life.root is Root.EXITING:
             with contextlib.suppress(TimeoutError):  # the root's last output waits for its reader
-                await wait_for(g.until(lambda life: life.root is not Root.EXITING), timeouts.LOCAL())
+                await asyncio.wait_for(g.until(lambda life: life.root is not Root.EXITING), timeouts.LOCAL())
         order = MoveOrder(wanted, reply, g.pid, g.row.comm, g.row.where, g.tasks)
         started, was_stored = time.monotonic(), g.life.is_stored
         if g.life.is_busy:
@@ -253,7 +252,7 @@ class MoveCoordinator:
             answer = await self.parent.move(move, self._on_parent_report, partial(self._resources.expire_names, heard=True))
             if answer is None:  # the source is lost, so only the destination knows the outcome
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(g.until(lambda life: bool(life.epoch) or 1 not in life.keepers), timeouts.GO())
+                    await asyncio.wait_for(g.until(lambda life: bool(life.epoch) or 1 not in life.keepers), timeouts.GO())
                 if not g.life.epoch:
                     raise MigError(f"{g.name} has ended with its guest on {offer.where}")
             elif not answer.ok:

@@ -20,12 +20,11 @@ from typing import TYPE_CHECKING
 from mig import timeouts
 from mig.criu import images
 from mig.deputy.remote_syscalls import injecting
-from mig.kernel import cgroup, libc, pidfd, procfs, robust
+from mig.kernel import cgroup, libc, pidfd, portable, procfs, robust
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import TraceeDied
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.model import ProcessId
-from mig.tasks import wait_for
 
 if TYPE_CHECKING:
     from mig.agent.deputy_link import DeputyLink
@@ -103,15 +102,15 @@ async def release(holder: int, deputy: DeputyLink | None) -> None:
     if not holder:
         return
     try:
-        fd = os.pidfd_open(holder)
+        fd = portable.pidfd_open(holder)
     except ProcessLookupError:
         return
     loop = asyncio.get_running_loop()
     gone = asyncio.Event()
     loop.add_reader(fd, gone.set)
     try:
-        signal.pidfd_send_signal(fd, signal.SIGKILL)
-        await wait_for(gone.wait(), timeouts.HOLDER_ENDED())
+        portable.pidfd_send_signal(fd, signal.SIGKILL)
+        await asyncio.wait_for(gone.wait(), timeouts.HOLDER_ENDED())
     except (ProcessLookupError, TimeoutError):
         pass
     finally:

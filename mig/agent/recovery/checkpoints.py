@@ -45,7 +45,6 @@ from mig.messages import file_server as f
 from mig.model import SaveResult
 from mig.os_errors import explain_exception, failure
 from mig.sandbox.view import View
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -252,7 +251,7 @@ class Checkpoints:
             await asyncio.wait([coming], timeout=timeouts.SAVED())  # the host only knows that the connection has ended
         if coming.done() and not isinstance(coming.exception(), (EOFError, ConnectionError, NoneType)):
             coming.result()
-        saved = await wait_for(asyncio.shield(self._saved), timeouts.SAVED())
+        saved = await asyncio.wait_for(asyncio.shield(self._saved), timeouts.SAVED())
         if saved.error is not None:
             if self._marked is not None and self._marked.done() and coming.done() and not saved.error.get("hint"):
                 coming.result()  # the transfer has failed, and our error says more, unless the host knows a remedy

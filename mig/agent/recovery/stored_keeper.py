@@ -13,6 +13,7 @@ from typing import Any
 from mig import spawn, timeouts, wire
 from mig.checkpoints.disk import State
 from mig.errors import MigError
+from mig.kernel import portable
 from mig.messages.message import read
 from mig.messages.migration import Failed
 
@@ -25,7 +26,7 @@ class StoredKeeper:
 
     def __init__(self, request: dict[str, Any], img: Path, state: State, old: dict[str, str]) -> None:
         copies = [(os.fsencode(path), copy) for path, copy in old.items()]
-        with open(os.memfd_create("mig-recovered", os.MFD_CLOEXEC), "wb") as state_file:
+        with open(portable.memfd_create("mig-recovered"), "wb") as state_file:
             state_file.write(wire.dumps({"request": request, "images": str(img), "state": state.to_map(), "old": copies}))
             state_file.seek(0)
             ours, its = socket.socketpair()

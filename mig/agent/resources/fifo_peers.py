@@ -19,7 +19,7 @@ from mig.homefs import nfs
 from mig.homefs.guest import Key
 from mig.kernel import as_owner, fanotify, fifo_openers, inotify, libc, openers, procfs
 from mig.process_names import NAMES
-from mig.tasks import Tasks, lasting, wait_for
+from mig.tasks import Tasks, lasting
 
 log = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class FifoPeers:
         pause = POLL_S[0]
         while True:
             try:
-                await wait_for(self._added.wait(), pause if self._pipes else None)
+                await asyncio.wait_for(self._added.wait(), pause if self._pipes else None)
                 pause = POLL_S[0]
             except TimeoutError:
                 pause = min(2 * pause, POLL_S[1])

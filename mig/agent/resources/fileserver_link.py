@@ -13,9 +13,8 @@ from mig import progress, spawn, timeouts, wire
 from mig.errors import MigError
 from mig.homefs.guest import Guest
 from mig.messages import file_server as f
-from mig.messages.message import M, Message, read
+from mig.messages.message import Message, read
 from mig.sandbox.view import View
-from mig.tasks import wait_for
 from mig.trust import relay_control
 
 log = logging.getLogger(__name__)
@@ -123,7 +122,7 @@ class FileServerLink:
         self.again = lambda deputy: self.start(self.addr, token, groups, self._guest, deputy)
         return True
 
-    async def ask(self, question: Message, answer: type[M], *, wait: float = 0.0) -> M:
+    async def ask[M: Message](self, question: Message, answer: type[M], *, wait: float = 0.0) -> M:
         """Send one order, and return its answer. ``wait`` overrides the usual timeout, in seconds.
 
         Raises ``TimeoutError``, ``OSError``, ``EOFError``, or the server's :class:`MigError`. After a timeout the late answer is still
@@ -140,7 +139,7 @@ class FileServerLink:
                     raise TimeoutError("the guest's file server does not answer")
             self._exchange = asyncio.create_task(self._question(question))
             self._exchange.add_done_callback(lambda t: t.cancelled() or t.exception())
-            m = await wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
+            m = await asyncio.wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
         if failed := read(m, f.Failed):
             raise MigError.from_wire(failed.error)
         return answer.from_map(m)
@@ -175,7 +174,7 @@ class FileServerLink:
         self.proc.terminate()
         if self.proc.returncode is None:  # it has not yet exited on the EOF of its control socket
             try:
-                await wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
+                await asyncio.wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
             except TimeoutError:
                 self.proc.kill()
             self.proc.wait()

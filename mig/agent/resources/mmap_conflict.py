@@ -31,7 +31,7 @@ from mig.messages.file_server import Gone, LetGo
 from mig.messages.home import LockedDirectories, Notice, Running
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -202,13 +202,13 @@ class ConflictResolver:
         """Send a query of :mod:`mig.agent.resources.closed_locks`. The answer is no during a move, and from an older keeper."""
         with contextlib.suppress(TimeoutError):
             question = Caller(id=next(self._numbers), what=what, tid=0, ino=index, size=links)
-            return not self._guest.life.is_busy and await wait_for(self._ask(question), timeouts.FACTS())
+            return not self._guest.life.is_busy and await asyncio.wait_for(self._ask(question), timeouts.FACTS())
         return False
 
     async def is_cell_dying(self) -> bool:
         """Return whether the guest's cell on a host is being killed. False if its keeper does not answer, as an older one."""
         with contextlib.suppress(TimeoutError):
-            return self._can_ask and await wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
+            return self._can_ask and await asyncio.wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
         return False
 
     async def recall(self, reason: str) -> None:
@@ -284,7 +284,7 @@ class ConflictResolver:
         """
         if self._guest.life.is_moving and (order := self._order()) is not None and order.copy_may_run:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._guest.until(lambda life: not life.is_moving), timeouts.FACTS())
+                await asyncio.wait_for(self._guest.until(lambda life: not life.is_moving), timeouts.FACTS())
         deadline = time.monotonic() + timeouts.ARRIVAL()
         while (order := self._order()) is not None and order is not self._doubted and self._is_unreported(order):
             if time.monotonic() > deadline:
@@ -304,7 +304,7 @@ class ConflictResolver:
 
     async def _has_mapped(self, ino: int, name: str, *, sleeps: bool) -> bool:
         try:
-            return await wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name, sleeps=sleeps)), timeouts.FACTS())
+            return await asyncio.wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name, sleeps=sleeps)), timeouts.FACTS())
         except TimeoutError:
             return True  # a thread that holds the mmap lock waits for one that waits for us
 
@@ -368,7 +368,7 @@ class ConflictResolver:
         life = self._guest.life
         will_answer = self._always_answers and self._epoch == life.epoch and life.epoch in life.keepers
         with contextlib.suppress(TimeoutError):
-            return await wait_for(self._ask(question), timeouts.FACTS() if life.is_busy and not will_answer else None)
+            return await asyncio.wait_for(self._ask(question), timeouts.FACTS() if life.is_busy and not will_answer else None)
         return False
 
     async def _ask(self, question: Offer | StandStill | Mapped | Dying | Caller) -> bool:

@@ -13,7 +13,6 @@ from mig.errors import CannotMove, MigError
 from mig.messages import departure, home, split
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message, read
-from mig.tasks import wait_for
 
 
 class ParentLink:
@@ -38,7 +37,7 @@ class ParentLink:
                 self.agent = int.from_bytes(control.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], "little")
                 await wire.asend(control, **split.Split(pid=pid, agent=os.getpid(), fd=theirs.fileno()).to_map())
                 hint = f"move the whole guest: migrate {parent} NODE"
-                if read(await wait_for(wire.arecv(control), timeouts.AGENT()), split.Accepted) is None:
+                if read(await asyncio.wait_for(wire.arecv(control), timeouts.AGENT()), split.Accepted) is None:
                     raise CannotMove(f"guest {parent} was started by an older version, which cannot split it", hint=hint)
             m = await wire.arecv(self._sock)
         except (OSError, EOFError) as e:

@@ -28,13 +28,12 @@ from mig.channels.home_end import placeholder_pipe
 from mig.channels.sockets import SocketEnd
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError
-from mig.kernel import libc, procfs
+from mig.kernel import libc, portable, procfs
 from mig.messages import departure, file_server, home, split
 from mig.messages.children import ChildSignal, Origin, ParentDeathSignal, Process, Rescan
 from mig.messages.message import Message, read
 from mig.model import External, ProcessFacts
 from mig.os_errors import failure
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -177,7 +176,7 @@ class Parts:
         """Return the outcome, or None if the guest was lost before it was known."""
         g = self._guest
         with contextlib.suppress(TimeoutError):  # a guest may ask for a split as soon as it runs, before its own move is concluded
-            await wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
+            await asyncio.wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
         if g.life.is_busy:
             return _refusal(CannotMove(f"its guest {g.name} is being moved", hint="wait for the current move to finish"))
         g.post(MoveAdvanced(Move.RUNNING))
@@ -218,10 +217,10 @@ class Parts:
         self._reports = asyncio.Queue()
         try:
             if self._asked is k:
-                await wait_for(self._next_report(), timeouts.AGENT())
+                await asyncio.wait_for(self._next_report(), timeouts.AGENT())
             self._asked = k
             await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run, late_signals=True))
-            answer = await wait_for(self._next_report(), timeouts.AGENT())
+            answer = await asyncio.wait_for(self._next_report(), timeouts.AGENT())
         except TimeoutError:
             raise CannotMove(what, reasons=[f"{g.row.where} does not respond, or runs an older version"], hint=whole) from None
         if not isinstance(answer, split.Part):
@@ -246,7 +245,7 @@ class Parts:
         g, part = self._guest, await self._ask(s.pid, dry_run=False)
         if (link := self._children.link_of(s.pid)) is None:
             raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
-        s.pidfd, s.tree, s.exclusive, s.parent = os.pidfd_open(s.pid), part.facts.tree, part.exclusive, part.facts.ppid
+        s.pidfd, s.tree, s.exclusive, s.parent = portable.pidfd_open(s.pid), part.facts.tree, part.exclusive, part.facts.ppid
         s.lent.append(os.dup(link.fileno()))
         others = [pid for pid in (part.facts.ppid, g.pid, *self._relatives.pids, *self._children.pids()) if pid not in s.tree]
         facts = await self._facts_at_home(s, part)
@@ -398,7 +397,7 @@ class Parts:
             await relay.run()
             if not (relay.has_ended or relay.has_group_survived) and await self._resources.conflicts.is_cell_dying():
                 with contextlib.suppress(TimeoutError):  # the link may close before the keeper reports the loss
-                    await wait_for(self._guest.until(lambda life: life.state is not State.ACTIVE), timeouts.GO())
+                    await asyncio.wait_for(self._guest.until(lambda life: life.state is not State.ACTIVE), timeouts.GO())
         finally:
             for task in tasks:
                 task.cancel()

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable
 from mig.agent.deputy_link import checked, signal_deputy
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.messages import split
 from mig.messages.children import Origin
 
@@ -97,7 +97,7 @@ class Relatives:
     def _kill(self, pid: int, sig: int, origin: Origin | None) -> None:
         """Signal a relative if kill(2) would permit that to the guest's user."""
         with contextlib.suppress(ProcessLookupError):
-            fd = os.pidfd_open(pid)
+            fd = portable.pidfd_open(pid)
             try:
                 uids = procfs.status(pid).uids
                 if procfs.stat(pid).start == self._known[pid].start and self._guest.facts.uid in (0, uids[0], uids[2]):

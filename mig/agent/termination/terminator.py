@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
@@ -18,7 +19,6 @@ from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
 from mig.agent.termination.exit_report import ExitReport
 from mig.messages import home
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ class Terminator:
             await self._deputy.kill_members()
         await self._end_deputy(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # the caller of a move in progress gets its answer
-            await wait_for(g.until(lambda life: not life.is_moving), timeouts.OUTPUT())
+            await asyncio.wait_for(g.until(lambda life: not life.is_moving), timeouts.OUTPUT())
         g.post(Finished())
 
     def kill_guest(self) -> None:
@@ -122,7 +122,7 @@ class Terminator:
             if not order.writes_back:
                 self._supervisor.on_exit(signal.SIGKILL)
                 with contextlib.suppress(TimeoutError):
-                    await wait_for(self._wait_for_keepers(order), _KILL_S)
+                    await asyncio.wait_for(self._wait_for_keepers(order), _KILL_S)
             else:
                 self._supervisor.stop_saving()
                 if not await self._wait_for_write_back(order):

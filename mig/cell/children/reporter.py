@@ -20,7 +20,7 @@ from mig.cell.children.signals import Broadcast, GroupSignals, Receiver, parents
 from mig.cell.guest import Guest
 from mig.cell.resources.output_order import OutputOrder
 from mig.errors import CannotMove
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.messages.children import MONITOR, AskPids, Cursor, Origin, Pids, Process, Processes
 from mig.messages.message import Message
 from mig.model import ProcessFacts
@@ -237,7 +237,7 @@ class ProcessReporter:
             self._unwatch(pid)
         for pid in sorted(pids - self._pidfds.keys())[: _WATCHED - len(self._pidfds)]:
             with contextlib.suppress(OSError):  # it has exited, or descriptors are short: a later scan notices its exit
-                self._pidfds[pid] = os.pidfd_open(pid)
+                self._pidfds[pid] = portable.pidfd_open(pid)
                 asyncio.get_running_loop().add_reader(self._pidfds[pid], self._exited, pid)
 
     def _exited(self, pid: int) -> None:

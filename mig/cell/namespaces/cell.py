@@ -32,14 +32,14 @@ from mig.cell.namespaces.senders import Senders
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import connections, mapped_files, pipe_owners
 from mig.criu import layout, orphans, ttys, warmup
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
 from mig.messages import cell as c
 from mig.messages.cell import Continued, Exited, Stopped
-from mig.messages.message import M, Message, read
+from mig.messages.message import Message, read
 from mig.messages.start import Start
 from mig.sandbox import confinement
 from mig.sandbox.confinement import Arrived
@@ -187,7 +187,7 @@ class Cell:
         stat = procfs.stat(worker)
         parent = worker if self.spec.starts else stat.ppid
         peers = dict.fromkeys([parent, stat.sid if self.spec.led_terminal is not None else parent])
-        self._peer_pidfds = [os.pidfd_open(pid) for pid in peers]
+        self._peer_pidfds = [portable.pidfd_open(pid) for pid in peers]
 
     def processes(self) -> list[int]:
         """Return the host PIDs of all processes in the cell."""
@@ -245,7 +245,7 @@ class Cell:
         """
         self._listen()
         self._step, facts = "exec", self.spec.facts
-        with open(os.memfd_create("start"), "wb", buffering=0) as description:
+        with open(portable.memfd_create("start"), "wb", buffering=0) as description:
             is_sibling = self._worker != max(facts.ppid, init.INIT)
             write_all(description.fileno(), launch.encode(start, self.spec, groups, is_sibling=is_sibling))
             send_packet(self._control, c.Launch(), description.fileno())
@@ -255,7 +255,7 @@ class Cell:
         await self._reply(c.Barrier)
         facts = self.spec.facts
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)
-        self._pidfd = os.pidfd_open(self.guest_pid)
+        self._pidfd = portable.pidfd_open(self.guest_pid)
         self.restored = procfs.tree(self.guest_pid, self._restored_orphans())
         self.arrived = Arrived(facts.sandbox, confinement.of(self.guest_pid))
         if self.sandbox_fds:
@@ -319,7 +319,7 @@ class Cell:
 
     def signal(self, sig: int) -> None:
         """Send a signal to the guest's root process. Raises ``ProcessLookupError`` if it has exited."""
-        signal.pidfd_send_signal(self._pidfd, sig)
+        portable.pidfd_send_signal(self._pidfd, sig)
 
     # -- the end ---------------------------------------------------------------------------------------------------------------
 
@@ -347,7 +347,7 @@ class Cell:
 
     def wait_for_exit(self, seconds: float) -> bool:
         """Wait until the cell's PID 1 has exited, which it does last, and return whether it has."""
-        pidfd = os.pidfd_open(self._child)
+        pidfd = portable.pidfd_open(self._child)
         try:
             return bool(readable(pidfd, seconds=seconds))
         finally:
@@ -369,8 +369,8 @@ class Cell:
         """
         if self._child:
             self._to_kill.kill()
-            pidfd = os.pidfd_open(self._child)
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)  # it may not have entered the cgroup yet
+            pidfd = portable.pidfd_open(self._child)
+            portable.pidfd_send_signal(pidfd, signal.SIGKILL)  # it may not have entered the cgroup yet
             if readable(pidfd, seconds=timeouts.CELL_REAPED()):  # else it waits until a process that entered the cell is reaped
                 os.waitpid(self._child, 0)
             os.close(pidfd)
@@ -403,7 +403,7 @@ class Cell:
         if not isinstance(m, c.Done):
             raise _failure(m, "terminal")
 
-    async def _reply(self, due: type[M]) -> M:
+    async def _reply[M: Message](self, due: type[M]) -> M:
         m = await self._replies.get()
         if not isinstance(m, due):
             raise _failure(m, self._step)

@@ -17,7 +17,7 @@ from mig import paths, timeouts
 from mig.cell.namespaces import ancestors, mounts, terminal
 from mig.cell.namespaces.program import Duties
 from mig.cell.namespaces.spec import CellError, CellSpec
-from mig.kernel import clocks, libc
+from mig.kernel import clocks, libc, portable
 from mig.pids.registry import pid_max
 
 _PROC = "proc"
@@ -59,7 +59,7 @@ def mount(spec: CellSpec, init: int, guest: Path) -> dict[int, int]:
     Raises :class:`CellError`. After a timeout, the thread ends when the mount of home's files is aborted.
     """
     result: Future[dict[int, int]] = Future()
-    pidfd = os.pidfd_open(init)
+    pidfd = portable.pidfd_open(init)
 
     def run() -> None:
         try:

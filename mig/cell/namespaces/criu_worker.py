@@ -17,7 +17,7 @@ from mig.cell.namespaces.ptys import LEADERS
 from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import layout, orphans, pipe_data
 from mig.criu.session import Worker
-from mig.kernel import libc, oom
+from mig.kernel import libc, oom, portable
 from mig.kernel.ready import readable
 
 _STACK_RANDOMIZATION = (16 << 30) + (128 << 20)
@@ -44,7 +44,7 @@ class WorkerLauncher:
         self.group = group
         self.uid = uid
         self.ours, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.stderr_fd = os.memfd_create("criu-stderr")
+        self.stderr_fd = portable.memfd_create("criu-stderr")
         self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         self.env = {**os.environ, **layout.ENVIRONMENT, "MIG_LEADERS": f"/proc/{os.getpid()}/fd/{img_fd}/{LEADERS}"}
         self.env["MIG_ORPHANS"] = f"/proc/{os.getpid()}/fd/{img_fd}/{orphans.IMAGE}"
@@ -126,7 +126,7 @@ class _Process:
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the child and return its exit code, like ``Popen.wait``."""
         if self.returncode is None and timeout is not None:
-            pidfd = os.pidfd_open(self.pid)
+            pidfd = portable.pidfd_open(self.pid)
             try:
                 if not readable(pidfd, seconds=timeout):
                     raise subprocess.TimeoutExpired("criu", timeout)

@@ -36,7 +36,7 @@ from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import imports
 from mig.criu.session import Worker
-from mig.kernel import clocks, libc
+from mig.kernel import clocks, libc, portable
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as messages
@@ -71,7 +71,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         # Create a time namespace even without an offset. A thread frozen in the vDSO of a time namespace may be reading a page that only
         # exists in time namespaces, and would get SIGBUS elsewhere. In the other direction the vDSO notices and retries.
         clocks.offset_children(spec.clocks)
-        keeper, middle = os.pidfd_open(os.getppid()), os.pidfd_open(os.getpid())
+        keeper, middle = portable.pidfd_open(os.getppid()), portable.pidfd_open(os.getpid())
         if pid := processes.clone(group := _open(own.path), sibling=True):
             send_packet(control, messages.Init(pid=pid))
             os._exit(0)

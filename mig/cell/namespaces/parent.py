@@ -26,7 +26,7 @@ from mig.kernel import as_owner
 from mig.kernel.ready import readable
 from mig.kernel.seqpacket import skip_reset
 from mig.messages.cell import Barrier, Connect, Connected, Done, Failed, Foreground, Go, Open, Opened, Restore, Restored, Share
-from mig.messages.message import M, Message, read
+from mig.messages.message import Message, read
 from mig.sandbox.view import given_name
 
 MAX_PACKET = 1 << 16
@@ -43,7 +43,7 @@ def send_packet(sock: socket.socket, m: Message, *fds: int) -> None:
         sock.send(packet)
 
 
-def recv_packet(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
+def recv_packet[M: Message](sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
     """Receive one message of a ``known`` type, appending attached descriptors to ``fds``. Raises ``EOFError`` if the peer has closed."""
     if fds is None:
         packet = skip_reset(lambda: sock.recv(MAX_PACKET))
@@ -162,7 +162,7 @@ class TerminalControl:
         send_packet(self.sock, Done())
 
 
-def wait(control: socket.socket, tty_control: TerminalControl | None, *due: type[M], fds: list[int] | None = None) -> M:
+def wait[M: Message](control: socket.socket, tty_control: TerminalControl | None, *due: type[M], fds: list[int] | None = None) -> M:
     """Return the keeper's next message on ``control``, serving terminal requests meanwhile. Attached descriptors are appended to
     ``fds``.
     """

@@ -17,7 +17,7 @@ import socket
 import struct
 
 from mig import timeouts
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages.children import Origin
@@ -53,7 +53,7 @@ class Senders:
 
         A signal could kill it between reaping the guest and reporting that.
         """
-        pidfd = os.pidfd_open(here := procfs.host_pid(self._own.procs(), pid))
+        pidfd = portable.pidfd_open(here := procfs.host_pid(self._own.procs(), pid))
         try:
             self._order(here, pid, 0, 0, Origin(pid=0, uid=0))
             readable(pidfd, seconds=timeouts.LOCAL())  # or it might be given the next order

@@ -45,10 +45,9 @@ from mig.homefs.callers import (
 from mig.homefs.client import prefetch
 from mig.homefs.inode_numbers import may_be
 from mig.inspect import commands
-from mig.kernel import libc, procfs, syscalls
+from mig.kernel import libc, portable, procfs, syscalls
 from mig.messages.cell_queries import Answer, Caller
 from mig.messages.message import Message
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +102,7 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
 async def follow_renames(guest: Guest, paths: list[str]) -> None:
     """Look up the directories that home has moved to ``paths``. The wait is bounded, because a reply may depend on the caller."""
     with contextlib.suppress(TimeoutError):
-        await wait_for(_move_dentries(guest, paths), timeouts.DROPPED())
+        await asyncio.wait_for(_move_dentries(guest, paths), timeouts.DROPPED())
 
 
 async def _move_dentries(guest: Guest, paths: list[str]) -> None:
@@ -152,7 +151,7 @@ async def _evaluate(guest: Guest, m: Caller, tracers: Tracers) -> bool:
     if m.what == OVERWROTE_END:
         is_write = call.nr in (_WRITE, _WRITEV, _PWRITE, _PWRITEV, _PWRITEV2)
         path = procfs.readlink(f"/proc/{m.tid}/fd/{call.args[0] & 0xFFFFFFFF}") if is_write else "a file"
-        if call.nr == _PWRITEV2 and call.args[5] & os.RWF_APPEND:
+        if call.nr == _PWRITEV2 and call.args[5] & portable.RWF_APPEND:
             losses.report(f"its write with RWF_APPEND has overwritten what another process had appended to {path}")
         else:
             await asyncio.to_thread(tracers.stale_appends.watch_flagged, str(guest.cell.guest_cgroup.path), path)
@@ -294,7 +293,7 @@ async def _path_of(call: procfs.Syscall, tid: int) -> str:
         return start.removesuffix(" (deleted)")  # an invalidation may have dropped its dentry
     directory, name = os.path.split(os.path.join(start, path.lstrip("/")))
     with contextlib.suppress(OSError):  # also a timeout: a lookup may need the lock that the thread has on its new name's directory
-        directory = await wait_for(asyncio.to_thread(_resolve, tid, directory), _RESOLVE_S)
+        directory = await asyncio.wait_for(asyncio.to_thread(_resolve, tid, directory), _RESOLVE_S)
     return os.path.normpath(os.path.join(directory, name))
 
 

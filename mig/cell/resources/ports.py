@@ -23,7 +23,6 @@ from mig.network import groups, nft, portset
 from mig.network.queue import ACCEPT, Queue, way_in
 from mig.network.rules import SYN
 from mig.network.used_ports import Bound, PortUsage, SocketCounts
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -194,7 +193,7 @@ class CellPorts:
             await self._tell(cell_network.PortsWanted(count=count))
             if 2 * used + 2 * _EVERY > have:
                 try:
-                    await wait_for(self._answered.wait(), timeouts.ASKED())
+                    await asyncio.wait_for(self._answered.wait(), timeouts.ASKED())
                 except TimeoutError:
                     log.warning("home does not answer a request for more ports")
 

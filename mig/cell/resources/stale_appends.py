@@ -16,7 +16,7 @@ from mig.cell.resources.local_calls import OnFailure
 from mig.homefs import ioctls
 from mig.homefs.callers import REPORT_BURST, REPORT_INTERVAL_S
 from mig.homefs.inode_numbers import may_be
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.tracepoints import Counter, Recorder, Sample, now_ns
 
 MAX_BUFFERS = 128
@@ -167,7 +167,7 @@ class StaleAppends:
             if len(self._overwritten) < _MAX_NAMED:
                 self._overwritten.add(path)
             try:
-                self._flagged = self._flagged or Counter("syscalls/sys_enter_pwritev2", f"flags & {os.RWF_APPEND}", cgroup=cgroup)
+                self._flagged = self._flagged or Counter("syscalls/sys_enter_pwritev2", f"flags & {portable.RWF_APPEND}", cgroup=cgroup)
             except OSError as e:
                 self._on_failure(e)
 

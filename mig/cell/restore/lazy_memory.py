@@ -16,7 +16,6 @@ from mig.memory.pager.link import PagerLink
 from mig.messages.migration import MemorySource
 from mig.messages.pager import All
 from mig.model import GuestState
-from mig.tasks import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +116,7 @@ class LazyMemory:
         """Wait up to ``timeout`` seconds (0: forever) for all pages to be installed, and return whether they are."""
         if self._pager is not None:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._pager.arrived.wait(), timeout or None)
+                await asyncio.wait_for(self._pager.arrived.wait(), timeout or None)
         return self.done
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 
 from mig import paths, wire
 from mig.criu import semaphores, unlinked
-from mig.kernel import syscalls
+from mig.kernel import portable, syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.messages.file_server import Original
 from mig.messages.migration import Ahead
@@ -40,7 +40,7 @@ class SharedMemory:
         if m.file:  # CRIU gives it a name
             at_home = not os.path.isdir(root + paths.CELL_SHM)
             return os.open(root + (paths.SHM if at_home else paths.CELL_SHM), os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
-        return os.memfd_create(m.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        return portable.memfd_create(m.name, portable.MFD_CLOEXEC | portable.MFD_ALLOW_SEALING)
 
     async def take(self, sock: socket.socket, m: Ahead, root: str = "") -> None:
         """Receive the parts of an area that ``m`` announces from ``sock``. Raises :class:`wire.WireError` for malformed input.

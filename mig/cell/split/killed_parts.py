@@ -12,6 +12,7 @@ import os
 import select
 from collections.abc import Callable, Collection
 
+from mig.kernel import portable
 from mig.kernel.ready import readable
 
 
@@ -31,7 +32,7 @@ class KilledParts:
         for pid in set(pids) - self._pidfds.keys():
             with contextlib.suppress(ProcessLookupError):
                 if (here := find(pid)) is not None:
-                    self._pidfds[pid] = os.pidfd_open(here)
+                    self._pidfds[pid] = portable.pidfd_open(here)
                     self._epoll.register(self._pidfds[pid], select.EPOLLIN)
         self._changed.set()
 

@@ -18,6 +18,7 @@ from mig.checkpoints.files.entry import OFFSETS, Entry
 from mig.homefs import directories
 from mig.homefs.handles import DirEntry
 from mig.homefs.undo.rollback.rights import User, acting_as, reading
+from mig.kernel import portable
 from mig.kernel.fullio import write_all
 
 _BUFFER = 1 << 16
@@ -45,7 +46,7 @@ def record(directory: bytes, names: Sequence[DirEntry], copies: Copies) -> Entry
     To older versions it looks like a regular file without a name, which they ignore.
     """
     data = _pack(names)
-    with open(os.memfd_create("listing"), "rb") as file:
+    with open(portable.memfd_create("listing"), "rb") as file:
         write_all(file.fileno(), data)
         copies.add(file.fileno(), len(data))
     digest = xxhash.xxh3_128_digest(data)

@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TypeVar
 
 from mig.checkpoints.disk import CheckpointDir
 from mig.checkpoints.home_files import user_of
@@ -15,10 +14,8 @@ from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import syscalls
 from mig.os_errors import suppress_unless_shortage
 
-T = TypeVar("T")
 
-
-def as_user(kept: str, what: Callable[[], T]) -> T:
+def as_user[T](kept: str, what: Callable[[], T]) -> T:
     """Call ``what`` with the file permissions of the user whose checkpoints are in ``kept``."""
     with acting_as(user_of(CheckpointDir(Path(kept)))):
         return what()

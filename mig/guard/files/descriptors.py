@@ -89,10 +89,10 @@ class Descriptors(Mapping[int, int]):
             end = max(map(int, os.listdir("/proc/thread-self/fd"))) + 1
             for below, above in pairwise([-1, *fds, end]):  # a copy would keep a connection or a written file open
                 if below + 1 < above:
-                    os.closerange(below + 1, above)
+                    libc.close_range(below + 1, above - 1)
             ready.set_result(os.readlink("/proc/thread-self"))
         except OSError as e:
             ready.set_exception(e)
             return
         self._closed.wait()
-        os.closerange(0, end)  # join() returns before the kernel has ended the thread
+        libc.close_range(0)  # join() returns before the kernel has ended the thread

@@ -12,7 +12,7 @@ import stat
 
 from mig.guard.files.contents import digest
 from mig.guard.files.table import BLOCK, Entry
-from mig.kernel import syscalls
+from mig.kernel import portable, syscalls
 from mig.kernel.fullio import pread_all
 
 
@@ -57,7 +57,7 @@ def copy(source: int, to: int, size: int) -> None:
     """Copy ``size`` bytes, sharing extents where the file system can.  Raises ``OSError``, also if ``source`` is shorter."""
     done = 0
     with contextlib.suppress(OSError):  # not between these two file systems
-        while done < size and (n := os.copy_file_range(source, to, size - done, done, done)):
+        while done < size and (n := portable.copy_file_range(source, to, size - done, done, done)):
             done += n
     os.lseek(to, done, os.SEEK_SET)
     while done < size and (n := os.sendfile(to, source, done, size - done)):

@@ -31,7 +31,7 @@ from mig.homefs.undo.rollback import progress
 from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import openers, ready, syscalls
 from mig.messages import replicas
-from mig.messages.message import M, read
+from mig.messages.message import Message, read
 
 log = logging.getLogger(__name__)
 
@@ -250,7 +250,7 @@ class _Sending:
         finally:
             os.close(fd)
 
-    def _answer(self, kind: type[M]) -> M:
+    def _answer[M: Message](self, kind: type[M]) -> M:
         m = wire.recv(self._conn)
         if refused := read(m, replicas.Refused):
             raise MigError.from_wire(refused.error)

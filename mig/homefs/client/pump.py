@@ -20,7 +20,7 @@ from functools import cache
 
 from mig import binaries, installation, paths
 from mig.homefs import protocol as p
-from mig.kernel import libc
+from mig.kernel import libc, portable
 from mig.kernel.fullio import write_all
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class _Ended(Exception):
 
 def generations() -> int:
     """Return a descriptor of new shared memory, in which the notification pump counts each node's invalidations for the relay's cache."""
-    fd = os.memfd_create("mig-generations")
+    fd = portable.memfd_create("mig-generations")
     try:
         write_all(fd, os.urandom(p.U64.size))  # identifies the mount
         os.ftruncate(fd, p.U64.size + (2 * p.GENERATIONS + 1) * p.U32.size)  # mig/relay/shared.h
@@ -133,7 +133,7 @@ def _become_plain(*keep: int) -> None:
     low = 3
     for fd in sorted(keep):
         if fd > low:
-            os.closerange(low, fd)
+            libc.close_range(low, fd - 1)
         low = fd + 1
     libc.close_range(low)
     libc.set_name("mig-homefs-pump")

@@ -12,14 +12,12 @@ import os
 import stat
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MARK = ".mig-moving"
 
@@ -105,7 +103,7 @@ class SavedSockets:
         self.kept = []
 
 
-def _as(guest: Guest, groups: Groups, what: Callable[[], T]) -> T:
+def _as[T](guest: Guest, groups: Groups, what: Callable[[], T]) -> T:
     def act() -> T:
         Credentials(groups, guest).become(guest.uid, guest.gid)
         return what()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 
-from mig.kernel import libc
+from mig.kernel import libc, portable
 from mig.sandbox import view
 
 
@@ -34,7 +34,7 @@ class SyntheticFiles:
             run = os.stat("run", dir_fd=root_fd)
         except FileNotFoundError:
             return
-        self._add(run, b"criu.kdat", os.memfd_create("criu.kdat", os.MFD_CLOEXEC))
+        self._add(run, b"criu.kdat", portable.memfd_create("criu.kdat"))
 
     def give(self, root_fd: int, descriptions: dict[int, int]) -> None:
         """Name these open files of a sandboxed guest in ``/.cell``, where its host reopens them but the guest cannot look."""

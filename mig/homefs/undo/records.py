@@ -27,7 +27,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterator
 from struct import Struct
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgpack
 import xxhash
@@ -160,7 +160,6 @@ KINDS: tuple[type[Record], ...] = (Found, Old, Make, New, Link, Remove, Rename, 
 _NUMBER = {kind: n for n, kind in enumerate(KINDS)}
 NAMES = (Make, Link, Remove, Rename)
 """The record types that change the namespace.  These changes are serialized."""
-R = TypeVar("R", bound=Record)
 
 
 class Seen(NamedTuple):

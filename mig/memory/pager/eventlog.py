@@ -15,7 +15,7 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from mig.kernel import uffd
+from mig.kernel import portable, uffd
 
 SIZE = 64 << 20
 """The log's size in bytes, enough for two million unmaps. If a guest makes more during post-copy, its pager cannot be replaced."""
@@ -53,7 +53,7 @@ class EventLog:
 
     def __init__(self, fd: int = -1) -> None:
         """Create a new log, or take ownership of the existing one in the memfd ``fd``."""
-        self.fd = fd if fd >= 0 else os.memfd_create("mig-events", os.MFD_CLOEXEC)
+        self.fd = fd if fd >= 0 else portable.memfd_create("mig-events")
         if fd < 0:
             os.ftruncate(self.fd, SIZE)
         self._map = mmap.mmap(self.fd, SIZE)

@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from mig import timeouts
-from mig.kernel import libc
+from mig.kernel import libc, portable
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.ready import readable
 
@@ -55,7 +55,7 @@ def guard(keeper: int, cell: Path) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
-        watched = os.pidfd_open(keeper)
+        watched = portable.pidfd_open(keeper)
     except ProcessLookupError:
         end(cell)
         return

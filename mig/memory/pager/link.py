@@ -16,13 +16,13 @@ from typing import Any
 
 from mig import eventloop, spawn, timeouts, wire
 from mig.errors import MigError
-from mig.kernel import libc, procfs
+from mig.kernel import libc, portable, procfs
 from mig.kernel.ready import readable
 from mig.messages import pager
 from mig.messages.message import Message, read
 from mig.messages.migration import MemorySource
 from mig.os_errors import shortage
-from mig.tasks import Tasks, wait_for
+from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class PagerLink:
 
     def _first_answer(self) -> wire.Map:
         """Wait for the pager's first message. Its fd holders keep the socket open, so there is no EOF if it dies after starting one."""
-        pidfd = os.pidfd_open(self._process.pid)
+        pidfd = portable.pidfd_open(self._process.pid)
         try:
             if not readable(self._sock.fileno(), pidfd, seconds=timeouts.PAGER()):
                 raise TimeoutError("timed out")
@@ -150,7 +150,7 @@ class PagerLink:
         self._sock.setblocking(False)
         adopt = pager.Adopt(guardian=guardian, log=self._log, processes=self._processes, pushing=self._pushing, whole=self.whole.is_set())
         await self._send(dataclasses.replace(self._first, adopt=adopt))
-        pidfd = os.pidfd_open(self._process.pid)
+        pidfd = portable.pidfd_open(self._process.pid)
         try:
             async with asyncio.timeout(timeouts.PAGER()):
                 await eventloop.readable(self._sock.fileno(), pidfd)
@@ -170,7 +170,7 @@ class PagerLink:
     async def restored(self) -> None:
         """Wait until the pager has every process's userfaultfd, which is shortly after the restore completes."""
         if not self._restored.is_set():
-            await wait_for(self._restored.wait(), timeouts.PAGER_READY())
+            await asyncio.wait_for(self._restored.wait(), timeouts.PAGER_READY())
 
     async def push(self) -> None:
         """Request all remaining memory, because the guest is running now."""

@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from mig.kernel import libc
+from mig.kernel import libc, portable
 from mig.memory.frames import CHUNK, Codec, Range
 from mig.memory.pager.compressed import Chunks, punch
 from mig.memory.ranges import PageMap, subtract
@@ -21,7 +21,7 @@ _PAGES, _PACKED, _INDEX = "pages", "packed", "index"
 
 
 def _create(kind: str, index: int) -> int:
-    return os.memfd_create(f"mig-{kind}-{index}", os.MFD_CLOEXEC)
+    return portable.memfd_create(f"mig-{kind}-{index}")
 
 
 def _files_of(pid: int) -> dict[tuple[str, int], int]:

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from mig.memory.frames import PAGE, Range
 from mig.memory.ranges import PageMap, intersect, join, subtract
@@ -52,10 +52,9 @@ class Watch(Protocol):
 
 
 log = logging.getLogger(__name__)
-W = TypeVar("W", bound=Watch)
 
 
-class PrecopyLoop(Generic[W]):
+class PrecopyLoop[W: Watch]:
     """The base class of pre-copy trackers. ``known`` has the page store's fingerprints, and ``why`` explains any skipped memory."""
 
     def __init__(self, sink: Sink, policy: Policy, bytes_per_s: float = 0.0, known: Fingerprints | None = None) -> None:

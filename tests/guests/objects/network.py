@@ -284,13 +284,14 @@ def unread_of_both_families() -> Stops:
         same([s.recvfrom(9999, socket.MSG_DONTWAIT) for _ in sent], sent)
 
 
+TCP_NOTSENT_LOWAT = 25  # the tests import this module too, and conda's Python lacks it
 OPTIONS = {
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE): 1, (socket.SOL_SOCKET, socket.SO_REUSEADDR): 1, (socket.SOL_SOCKET, socket.SO_OOBINLINE): 1,
     (socket.SOL_SOCKET, socket.SO_RCVLOWAT): 3, (socket.IPPROTO_IP, socket.IP_TTL): 33, (socket.IPPROTO_IP, socket.IP_TOS): 0x10,
     (socket.SOL_SOCKET, socket.SO_PRIORITY): 4, (socket.IPPROTO_TCP, socket.TCP_NODELAY): 1, (socket.IPPROTO_TCP, socket.TCP_KEEPCNT): 5,
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE): 77, (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL): 7,
     (socket.IPPROTO_TCP, socket.TCP_SYNCNT): 3,
-    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT): 123_000, (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT): 65536,
+    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT): 123_000, (socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT): 65536,
     (socket.IPPROTO_TCP, socket.TCP_LINGER2): 9,
 }  # fmt: skip
 

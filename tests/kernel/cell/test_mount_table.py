@@ -57,14 +57,14 @@ def probe(path):
     c.statfs((ctypes.c_char * 1).from_buffer(mmap.mmap(fd, 0)), ctypes.create_string_buffer(256))
 {calls}"""
     with contextlib.closing(detector(group)) as reads:
-        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        subprocess.run(command(group, f'/usr/bin/python3 -Sc "{code}"'), check=True)
         assert reads.read() == is_detected
 
 
 def test_hwloc_is_recognized_by_its_directory_descriptor(group: Path) -> None:
     code = "import os; os.open('/proc/cpuinfo', 0, dir_fd=-1); os.open('/proc/self/mounts', 0)"
     with contextlib.closing(detector(group)) as reads:
-        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        subprocess.run(command(group, f'/usr/bin/python3 -Sc "{code}"'), check=True)
         assert not reads.read()
 
 
@@ -77,5 +77,5 @@ def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
 def test_setmntent_is_detected_unless_libselinux_opens_the_table_alike(group: Path) -> None:
     code = "import ctypes; c = ctypes.CDLL(None); c.prctl(15, b'a.out'); c.setmntent(b'/proc/mounts', b'r')"
     with contextlib.closing(detector(group)) as reads:
-        subprocess.run(command(group, f'python3 -Sc "{code}"'), check=True)
+        subprocess.run(command(group, f'/usr/bin/python3 -Sc "{code}"'), check=True)
         assert reads.read() == ("selinuxfs" not in Path("/proc/filesystems").read_text())

@@ -12,6 +12,7 @@ import pytest
 
 from mig import paths, wire
 from mig.cell.namespaces.program import Duties
+from mig.kernel import portable
 from mig.kernel.fullio import pwrite_all
 from mig.messages.children import Cursor, Pids
 
@@ -22,7 +23,7 @@ class Init:
     def __init__(self) -> None:
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.link.settimeout(60)
-        self.file = os.memfd_create("cursor")
+        self.file = portable.memfd_create("cursor")
         pwrite_all(self.file, b"1000\n", 0)
         with theirs:
             duties = Duties(control=-1, pids=theirs.fileno(), cursor=self.file, first=1000, last=1999)

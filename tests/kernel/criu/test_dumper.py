@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import struct
 import subprocess
 import sys
@@ -18,7 +17,7 @@ import pytest
 from mig.criu import build_ids, images, layout, options
 from mig.criu.dumper import Dumper
 from mig.criu.log import CriuError
-from mig.kernel import cgroup, mounts, procfs
+from mig.kernel import cgroup, mounts, portable, procfs
 from mig.messages.dump_helper import Dumped, Memory
 from tests.support.kernel.criu_guest import Guest, Start, guests
 from tests.support.waiting import until
@@ -178,7 +177,7 @@ def test_a_helper_dies_with_its_parent(tmp_path: Path) -> None:
     with parent.stdout:
         assert parent.stdout.readline() == "started\n"
         helper, worker = procfs.tree(parent.pid)[1:]
-        held = [os.pidfd_open(p) for p in (helper, worker)]
+        held = [portable.pidfd_open(p) for p in (helper, worker)]
         parent.kill()
         parent.wait()
     for fd in held:
@@ -190,7 +189,7 @@ def test_a_helper_dies_with_its_parent(tmp_path: Path) -> None:
 
 def gone(pidfd: int) -> bool:
     try:
-        signal.pidfd_send_signal(pidfd, 0)
+        portable.pidfd_send_signal(pidfd, 0)
     except ProcessLookupError:
         return True
     return False

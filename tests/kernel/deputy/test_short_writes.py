@@ -26,7 +26,7 @@ from mig.deputy import short_writes
 from mig.deputy.transfer_ends import MAX_PIPE_SIZE
 from mig.errors import CannotMove, MoveFailed
 from mig.inspect import sandbox
-from mig.kernel import procfs, uffd
+from mig.kernel import portable, procfs, uffd
 from mig.memory import inject, injection_notes
 from tests.support.kernel.deputy_lab import Start, Target, built, start
 from tests.support.waiting import until
@@ -327,7 +327,7 @@ print(*counts, os.pread(sink, 32 << 20, 0) == content, flush=True)
 @pytest.mark.parametrize("how", ["sendfile", "copy_file_range"])
 @pytest.mark.thorough
 def test_a_copy_between_files_is_completed(start: Start, pipe: tuple[int, int], how: str) -> None:
-    t = start(FILE_COPIER, how, stdin=pipe[0])
+    t = start(command=["/usr/bin/python3", "-c", FILE_COPIER, how], stdin=pipe[0])
     for _ in range(10):
         used = procfs.cpu_s(t.pid)
         until(lambda used=used: procfs.cpu_s(t.pid) > used, "it copies")
@@ -463,7 +463,7 @@ def test_a_sendfile_that_still_waits_for_its_file_is_completed_when_a_lease_is_r
 
     async def pause(sink: int) -> Target:
         with inode_locked(sink):
-            t = start(SENDER, stdin=sink)
+            t = start(command=["/usr/bin/python3", "-c", SENDER], stdin=sink)
             blocked(t, 40)
             lease = Lease(t.group, 0, lambda: False)
             for lease.paused in (True, False):
@@ -472,7 +472,7 @@ def test_a_sendfile_that_still_waits_for_its_file_is_completed_when_a_lease_is_r
         await short_writes.wait_for_background()
         return t
 
-    with open(os.memfd_create("sink"), "rb") as sink:
+    with open(portable.memfd_create("sink"), "rb") as sink:
         assert asyncio.run(pause(sink.fileno())).line() == f"{4 << 20} True"
     assert losses.take() == []
 

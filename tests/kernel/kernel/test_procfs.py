@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from mig.kernel import libc, pidfd, procfs
+from mig.kernel import libc, pidfd, portable, procfs
 from mig.model import ProcessId
 from tests.support.waiting import until
 
@@ -156,7 +156,7 @@ def test_an_identity_is_not_a_number(child: list[subprocess.Popen[bytes]]) -> No
     with pytest.raises(ProcessLookupError):
         pidfd.open_process(ProcessId(pid, who.start - 1, who.boot))
     fd = pidfd.open_process(who)
-    signal.pidfd_send_signal(fd, signal.SIGKILL)
+    portable.pidfd_send_signal(fd, signal.SIGKILL)
     os.close(fd)
     assert child[0].wait() == -signal.SIGKILL
 

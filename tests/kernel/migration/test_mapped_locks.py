@@ -35,7 +35,7 @@ def start() -> Iterator[Start]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as where, contextlib.ExitStack() as stack:
 
         def run(code: str) -> int:
-            command = [sys.executable, "-Sc", f"{PRELUDE}{code}\nprint(os.getpid(), flush=True); sys.stdin.read()"]
+            command = ["/usr/bin/python3", "-Sc", f"{PRELUDE}{code}\nprint(os.getpid(), flush=True); sys.stdin.read()"]
             process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=where))
             assert process.stdout is not None
             return int(process.stdout.readline())
@@ -139,7 +139,7 @@ def test_a_flock_that_a_container_may_hide_causes_a_warning(tree: str, warns: bo
     guest = f"{PRELUDE}{tree}\nprint(os.getpid(), flush=True); import signal; signal.pause()"
     init = """
 import subprocess, sys
-guest = subprocess.Popen(["sh", "-c", '"$0" -Sc "$1"; :', sys.executable, sys.argv[1]], stdout=subprocess.PIPE)
+guest = subprocess.Popen(["sh", "-c", '"$0" -Sc "$1"; :', "/usr/bin/python3", sys.argv[1]], stdout=subprocess.PIPE)
 sys.argv[1] = guest.stdout.readline()
 if b"PPid:\\t1\\n" in open(f"/proc/{int(sys.argv[1])}/status", "rb").read(): guest.wait()
 """

@@ -14,7 +14,7 @@ import pytest
 from mig import wire
 from mig.cell.restore.shared_memory import SharedMemory
 from mig.criu import layout
-from mig.kernel import syscalls
+from mig.kernel import portable, syscalls
 from mig.memory.frames import PAGE
 from mig.messages.message import read
 from mig.messages.migration import Ahead
@@ -58,7 +58,7 @@ async def moved(fd: int, change: Callable[[], None], images: Path) -> tuple[byte
 
 @pytest.mark.parametrize("changes", first(1, [40, 0, 1]))
 def test_what_arrives_is_what_there_is(tmp_path: Path, changes: int) -> None:
-    fd = os.memfd_create("shared")
+    fd = portable.memfd_create("shared")
     os.ftruncate(fd, SIZE)
     with mmap.mmap(fd, SIZE) as memory:
         memory[:] = os.urandom(SIZE)
@@ -84,7 +84,7 @@ def test_what_arrives_is_what_there_is(tmp_path: Path, changes: int) -> None:
 
 def test_a_file_whose_last_page_is_not_whole_is_left_to_criu(tmp_path: Path) -> None:
     """A program may have written behind its end."""
-    fd = os.memfd_create("shared")
+    fd = portable.memfd_create("shared")
     os.write(fd, bytes(range(256)) * (SIZE // 256))
     assert asyncio.run(moved(fd, lambda: os.ftruncate(fd, SIZE - 1), tmp_path)) == (None, 0)
     os.close(fd)

@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from omtools.setup import isolation
+from omtools.setup import isolation, system_python
 
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -42,8 +42,6 @@ def test_it_suits_the_oldest_distribution(tree: Path) -> None:
     needs = field(tree, "Depends")
     glibc = re.search(r"libc6 \(>= 2\.(\d+)\)", needs)
     assert glibc and int(glibc[1]) <= 36 and "libssl3 (>= 3.0.0)" in needs, needs
-    for name in ("python3-zmq", "python3-msgpack", "python3-protobuf", "python3-nacl"):
-        assert name in needs
 
 
 @pytest.mark.thorough
@@ -52,14 +50,14 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
         program = tree / "usr/bin" / command
         script = tree / "usr/libexec/mig/mosrun.py" if program.is_symlink() else program  # of one that is compiled
         options = " -Es" if command in isolation.COMMANDS else ""
-        assert program.stat().st_mode & 0o777 == 0o755 and script.read_text().startswith(f"#!/usr/bin/python3{options}\n")
+        assert program.stat().st_mode & 0o777 == 0o755 and script.read_text().startswith(f"#!/usr/lib/mig/bin/python{options}\n")
     for page in (ROOT / "docs/man").glob("*.md"):
         assert list(tree.glob(f"usr/share/man/man?/{page.stem}.?.gz")), page.stem
     for f in ("bash-completion/completions/mosctl", "fish/vendor_completions.d/mosctl.fish", "zsh/vendor-completions/_mig"):
         assert (tree / "usr/share" / f).is_file()
     assert (tree / "usr/share/openmosix/alerts.yml").is_file() and (tree / "usr/share/openmosix/dashboard.json").is_file()
     page = tree / "usr/share/cockpit/openmosix"
-    assert (page / "manifest.json").is_file() and '"/usr/bin/python3"' in (page / "interpreter.js").read_text()
+    assert (page / "manifest.json").is_file() and '"/usr/lib/mig/bin/python"' in (page / "interpreter.js").read_text()
     suggested = "cockpit, debian-archive-keyring, dnsmasq-base, fuse3, keepalived, mmdebstrap, nftables, squashfs-tools"
     assert field(tree, "Suggests") == suggested
     unit = (tree / "usr/lib/systemd/system/omdiscd.service").read_text()
@@ -86,9 +84,9 @@ def test_entry_points_are_found(tree: Path) -> None:
     code = """
 import sys
 from importlib.metadata import distributions
-(d,) = distributions(path=[sys.argv[1]])
+(d,) = distributions(name="openmosix-userspace", path=[sys.argv[1]])
 print(d.name, d.version, *sorted(f"{e.group}:{e.name}={e.value}" for e in d.entry_points))"""
-    where = tree / "usr/lib/python3/dist-packages"
+    where = system_python.below(tree, system_python.MODULES)
     name, version, *points = subprocess.run(
         [sys.executable, "-c", code, where], capture_output=True, text=True, check=True
     ).stdout.split()  # fmt: skip
@@ -97,7 +95,7 @@ print(d.name, d.version, *sorted(f"{e.group}:{e.name}={e.value}" for e in d.entr
     assert points == sorted(f"{group}:{k}={v}" for group, names in groups.items() for k, v in names.items())
 
 
-@pytest.mark.parametrize("script", ["postinst", "prerm", "postrm"])
+@pytest.mark.parametrize("script", ["preinst", "postinst", "prerm", "postrm"])
 def test_maintainer_scripts_are_shell(tree: Path, script: str) -> None:
     assert (tree / "DEBIAN" / script).stat().st_mode & 0o777 == 0o755
     subprocess.run(["sh", "-n", tree / "DEBIAN" / script], check=True)

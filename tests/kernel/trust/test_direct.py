@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from mig import binaries, native, paths, timeouts, wire
+from mig.kernel import portable
 from mig.memory import frames
 from mig.memory.frames import PAGE, Kind
 from mig.memory.pager.store import PageStore
@@ -180,7 +181,7 @@ def test_scattered_pages_arrive_although_nothing_follows_them(waits: int) -> Non
     memory, (here, there) = Memory(8, set()), connect()
     there.setblocking(False)
     stream, sizes = Stream(there), []
-    with open(os.memfd_create("store"), "rb") as store:
+    with open(portable.memfd_create("store"), "rb") as store:
         assert stream.keep({0: store.fileno()}, waits=waits) == 0
         Store(Sender(here)).carry(Fingerprints(), os.getpid(), 0, memory.ranges((0, 1), (2, 3), (7, 8)))
         until(lambda: sizes.append(stream.keep({0: store.fileno()}, waits=waits)) or sum(sizes) == 3 * PAGE, "all three pages")

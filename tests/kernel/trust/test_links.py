@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from omdiscd.moves.connections import ConnectionPool
@@ -20,6 +20,7 @@ from omdiscd.moves.connections import ConnectionPool
 from mig import paths, timeouts, wire
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.listener import KeeperListener
+from mig.kernel import portable
 from mig.kernel.ready import readable
 from mig.messages.home import Hello
 from mig.messages.nodes import AskInfo
@@ -30,7 +31,6 @@ from tests.support.kernel.relays import both_builds
 from tests.support.waiting import PATIENCE
 
 pytestmark = both_builds
-T = TypeVar("T")
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def listener() -> Iterator[socket.socket]:
         yield s
 
 
-def run(main: Callable[[], Awaitable[T]]) -> T:
+def run[T](main: Callable[[], Awaitable[T]]) -> T:
     async def with_limit() -> T:
         return await asyncio.wait_for(main(), PATIENCE)
 
@@ -346,7 +346,7 @@ asyncio.run(main())
         owner.kill()
     ours.close()
     theirs.close()
-    relay = os.pidfd_open(int(said))
+    relay = portable.pidfd_open(int(said))
     with socket.socket(fileno=fds[0]) as a, b:
         b.setblocking(True)
         wire.send(a, op="I am still here")

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from omdiscd.guests import forkserver
 
+from mig.kernel import portable
 from mig.kernel.ready import readable
 from mig.messages.forkserver import Ended, Fork, Forked
 
@@ -94,7 +95,7 @@ class Python:
     def send_signal(self, number: int) -> None:
         if self.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+                portable.pidfd_send_signal(self._pidfd, number)
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)

@@ -117,6 +117,8 @@ class Place:
 
     def start(self, code: str, **kw: Any) -> Snippet:
         imports = "from mig.kernel import libc" if "libc." in code or "eval(" in code else ""  # it doubles the time of a start
+        if "copy_file_range" in code or "eval(" in code:
+            imports += "\nfrom mig.kernel import portable; os.copy_file_range = portable.copy_file_range"
         source = ENTER.format(repo=REPO, imports=imports, pid=self.pid, here=self.here) + textwrap.dedent(code)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return Snippet([sys.executable, "-c", source], text=True, **{**pipes, **kw})

@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -23,7 +22,7 @@ def running(code: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
     said = "\nlibc.prctl(15, b'ready')\ntime.sleep(600)"
     # no stdio of the test's own: pytest captures into files that are shared with it
     standard = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} | options
-    p = subprocess.Popen([sys.executable, "-I", "-S", "-c", PRELUDE + code + said], start_new_session=True, **standard)
+    p = subprocess.Popen(["/usr/bin/python3", "-I", "-S", "-c", PRELUDE + code + said], start_new_session=True, **standard)
     try:
         eventually(lambda: procfs.comm(p.pid) == "ready", "the process did not come up")
         yield p

@@ -70,7 +70,7 @@ class Servant:
         for fd in (take, give):
             os.fchown(fd, uid, uid)  # as if its user's shell had made them
         self._read = self._warnings = b""
-        argv = [*wrapper, "/usr/bin/python3" if wrapper else "python3", "-S", str(GUESTS / "servant.py")]
+        argv = [*wrapper, "/usr/bin/python3", "-S", str(GUESTS / "servant.py")]
         env = {**enter.environment(), **(env or {})}
         try:
             self.running = enter.Running(lab.lab, lab.lab.node("n1"), argv, user=str(uid), stdio=[take, give, give], env=env, cwd=cwd)

@@ -9,12 +9,10 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
-
-W = TypeVar("W", bound=Hashable)
+from typing import NamedTuple
 
 
-class Step(NamedTuple, Generic[W]):
+class Step[W: Hashable](NamedTuple):
     """Something that may happen next: what it is, what it leads to, and whether it is a misfortune."""
 
     what: str
@@ -23,7 +21,7 @@ class Step(NamedTuple, Generic[W]):
 
 
 @dataclass
-class Explored(Generic[W]):
+class Explored[W: Hashable]:
     """What was found.  ``wrong``: what must not be, "" if there is nothing, and ``story``: the way there.
 
     ``ends``: states in which all is over.
@@ -40,7 +38,7 @@ class Explored(Generic[W]):
         return "\n".join([f"{self.wrong}, the {self.states}th state:", *(f"{n:3} {what}" for n, what in enumerate(self.story, 1))])
 
 
-def explore(
+def explore[W: Hashable](
     start: W, steps: Callable[[W], Iterable[Step[W]]], wrong: Callable[[W], str], over: Callable[[W], bool], mishaps: int
 ) -> Explored[W]:
     """Every state that ``start`` can come to with at most so many mishaps.

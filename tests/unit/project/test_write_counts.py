@@ -74,7 +74,7 @@ def _dropped(tree: ast.AST) -> Iterator[tuple[ast.expr, list[ast.expr]]]:
         if call is value:  # what is awaited is a coroutine of ours
             yield call.func, call.args
         for n, argument in enumerate(call.args):  # to_thread(os.write, ...), callback(os.write, ...)
-            if ast.unparse(argument).startswith("os."):
+            if ast.unparse(argument).startswith(("os.", "portable.")):
                 yield argument, call.args[n + 1 :]
 
 
@@ -86,7 +86,7 @@ def unchecked(source: str) -> Iterator[tuple[int, str]]:
         if not isinstance(function, ast.Attribute) or not args:
             continue
         owner, name = ast.unparse(function.value), function.attr
-        if (owner == "os" and name in WRITES) or (owner, name) == ("socket", "send_fds"):
+        if (owner in ("os", "portable") and name in WRITES) or (owner, name) == ("socket", "send_fds"):
             target, data = ast.unparse(args[0]), args[1:2]
         elif (name in SENDS and owner.rpartition(".")[2] not in NO_SOCKETS) or (name == "write" and owner in raw):
             target, data = owner, args[:1]

@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from omtools.moslab import lab as labs
 
@@ -60,7 +60,6 @@ SAVED = {64: 5, 1024: 5}
 SAVED_QUICK = {4: 1}
 PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel", "service", "footprint"
 Saved = dict[int, saving.Seen]
-R = TypeVar("R")
 
 
 class Peers:
@@ -231,7 +230,7 @@ def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     return found
 
 
-def _attempt(what: str, measure: Callable[[bool], R], quick: bool, failures: list[str]) -> R | None:
+def _attempt[R](what: str, measure: Callable[[bool], R], quick: bool, failures: list[str]) -> R | None:
     """Return the result of ``measure``, or None after adding its error to ``failures``."""
     _say(what)
     try:

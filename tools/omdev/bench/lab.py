@@ -17,7 +17,7 @@ from omtools.moslab import enter, power, ready
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError
-from mig.kernel import procfs
+from mig.kernel import portable, procfs
 from mig.kernel.cgroup import Cgroup
 from omdev.bench.samples import HERE_TO_N2, HOME, ONWARD, REPEATED, Sample
 from omdev.bench.target import START, Diary
@@ -79,8 +79,8 @@ class Guest:
         path = f"/var/tmp/bench-{secrets.token_hex(4)}"
         self.pid = enter.spawn(lab, node, [*([with_] if with_ else []), str(program), str(mib), path, *map(str, more)], user=str(uid))
         here = procfs.host_pid(procfs.tree(int(lab.pid_file(node).read_text())), self.pid)
-        self._pidfd = os.pidfd_open(here)  # its deputy is the same process
-        self._diary = Diary(tree / path[1:], lambda: signal.pidfd_send_signal(self._pidfd, signal.SIGUSR1))
+        self._pidfd = portable.pidfd_open(here)  # its deputy is the same process
+        self._diary = Diary(tree / path[1:], lambda: portable.pidfd_send_signal(self._pidfd, signal.SIGUSR1))
         self._client = Client(tree / ready.CONTROL)
 
     def __enter__(self) -> Guest:
@@ -91,7 +91,7 @@ class Guest:
         """Kill the target and wait for all its helpers to exit, so that they do not disturb the next run."""
         try:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                portable.pidfd_send_signal(self._pidfd, signal.SIGKILL)
             deadline = time.monotonic() + START
             while any(g["pid"] == self.pid for g in self._client.call("guests", all=True)["guests"]) and time.monotonic() < deadline:
                 time.sleep(0.02)

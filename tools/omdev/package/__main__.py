@@ -17,13 +17,13 @@ ROOT = Path(__file__).resolve().parents[3]
 def build(into: Path) -> Path:
     """Build the package and return its path; raise :class:`SetupError` if a tool is missing."""
     version, when = control.version(ROOT)
-    os.environ["SOURCE_DATE_EPOCH"] = str(when)  # the same source gives the same package
+    os.environ["SOURCE_DATE_EPOCH"] = str(when)  # the same source and libraries give the same package
     into.mkdir(parents=True, exist_ok=True)
     file = into / f"{control.NAME}_{version}_amd64.deb"
     with tempfile.TemporaryDirectory(prefix="mig-deb-") as scratch:
         root = Path(scratch) / "root"
         tree.lay(ROOT, root, version)
-        control.write(ROOT, root, version)
+        control.write(root, version)
         tree.settle(root)
         run(["dpkg-deb", "--root-owner-group", "-Zxz", "--build", root, file], hint="it is built on Debian or Ubuntu")
     return file

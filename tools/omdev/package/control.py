@@ -6,17 +6,17 @@ import hashlib
 import re
 import subprocess
 import time
-import tomllib
 from pathlib import Path
 
-from omtools.setup import debian
-from omtools.setup.base import SetupError, run
+from omtools.setup import system_python
+from omtools.setup.base import run
 
 import mig
 
 NAME = "openmosix-userspace"
 SCRIPTS = Path(__file__).parent / "debian"
-OTHERS = "python3 (>= 3.11), iproute2, procps, init-system-helpers, libpam-runtime"
+OTHERS = "iproute2, procps, init-system-helpers, libpam-runtime, libstdc++6"
+"""Python is not among them, because the distributions have no package of this version. The preinst script looks for it."""
 LIBRARIES = {"GLIBC": "libc6 (>= {})", "OPENSSL": "libssl3t64 (>= {0}) | libssl3 (>= {0})"}
 """Maps symbol version prefixes to library dependencies. OpenSSL 3's package was renamed in Debian 13 and Ubuntu 24.04."""
 
@@ -66,31 +66,29 @@ def version(root: Path) -> tuple[str, int]:
     return f"{mig.__version__}+{time.strftime('%Y%m%d.%H%M%S', time.gmtime(when))}", when
 
 
-def depends(root: Path, tree: Path) -> str:
+def depends(tree: Path) -> str:
     """Return the package's Depends field, with minimum versions."""
-    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-    wanted = [re.split(r"[^\w-]", d, maxsplit=1)[0] for d in project["dependencies"]]
-    if unknown := [w for w in wanted if w not in debian.PYTHON]:
-        raise SetupError(f"no Debian package is known for {', '.join(unknown)}", f"name it in {debian.__file__}")
+    helpers = [f for f in (tree / "usr/libexec/mig").iterdir() if f.suffix != ".py"]
     newest: dict[str, tuple[int, ...]] = {}
-    for program in (f for f in (tree / "usr/libexec/mig").iterdir() if f.suffix != ".py"):
+    for program in (*helpers, *system_python.below(tree, system_python.MODULES).rglob("*.so*")):
         for library, number in re.findall(r" (GLIBC|OPENSSL)_([\d.]+)$", run(["objdump", "-p", program]), re.MULTILINE):
             newest[library] = max(newest.get(library, ()), tuple(int(n) for n in number.split(".")))
     libraries = [LIBRARIES[name].format(".".join(map(str, newest[name]))) for name in sorted(newest)]
-    return ", ".join([OTHERS, *(debian.PYTHON[w] for w in wanted), *libraries])
+    return ", ".join([OTHERS, *libraries])
 
 
-def write(root: Path, tree: Path, version: str) -> None:
+def write(tree: Path, version: str) -> None:
     """Write ``DEBIAN`` for what is laid out in ``tree``."""
     files = sorted(f for f in tree.rglob("*") if f.is_file() and not f.is_symlink())
     size = sum(f.stat().st_size + 1023 >> 10 for f in files)
     directory = tree / "DEBIAN"
     directory.mkdir()
-    (directory / "control").write_text(CONTROL.format(name=NAME, version=version, size=size, depends=depends(root, tree)))
+    (directory / "control").write_text(CONTROL.format(name=NAME, version=version, size=size, depends=depends(tree)))
     (directory / "conffiles").write_text("".join(f"/{f.relative_to(tree)}\n" for f in files if f.is_relative_to(tree / "etc")))
     sums = ((hashlib.md5(f.read_bytes(), usedforsecurity=False).hexdigest(), f.relative_to(tree)) for f in files)
     (directory / "md5sums").write_text("".join(f"{digest}  {name}\n" for digest, name in sums if name.parts[0] != "etc"))
     (directory / "triggers").write_text("interest-noawait /usr/sbin/criu\n")
-    for script in ("postinst", "prerm", "postrm"):
-        (directory / script).write_bytes((SCRIPTS / script).read_bytes())
+    link_python = (SCRIPTS / "link_python.sh").read_text().replace("@VERSION@", system_python.VERSION)
+    for script in ("preinst", "postinst", "prerm", "postrm"):
+        (directory / script).write_text((SCRIPTS / script).read_text().replace("@LINK_PYTHON@", link_python))
         (directory / script).chmod(0o755)

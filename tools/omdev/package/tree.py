@@ -9,35 +9,26 @@ import tomllib
 from pathlib import Path
 
 from omdiscd.service import SLEEP_UNIT, UNIT
-from omtools.setup import debian, helpers, isolation, starter
+from omtools.setup import helpers, isolation, starter, system_python
 from omtools.web import install
 
 from mig.config_file import commented
 from omdev import share_files
-from omdev.package import control
-
-PYTHON = "usr/lib/python3/dist-packages"
-PACKAGES = ("mig", "daemon/omdiscd", "tools/omtools")
-METADATA = """\
-Metadata-Version: 2.1
-Name: {name}
-Version: {version}
-Summary: {summary}
-"""
+from omdev.package import control, environment
 
 
 def lay(source: Path, root: Path, version: str) -> None:
     """Stage all files except ``DEBIAN`` below ``root``, from the clone at ``source``."""
     project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-    _python(source, root / PYTHON, project, version)
+    environment.lay(source, root, project, version)
     for name, start in project["scripts"].items():
         module, function = start.split(":")
-        _write(root / "usr/bin" / name, debian.SCRIPT.format(module=module, function=function), 0o755)
+        _write(root / "usr/bin" / name, system_python.SCRIPT.format(module=module, function=function), 0o755)
     _helpers(root / "usr/libexec/mig")
     starter.put(root / "usr/bin", root / "usr/libexec/mig")
     isolation.isolate(root / "usr/bin", root / "usr/libexec/mig", b"-Es")  # nor the user's site-packages
     _share(source, root / "usr/share", version)
-    install.write(root / "usr/share/cockpit" / install.NAME, Path("/usr/bin/python3"))
+    install.write(root / "usr/share/cockpit" / install.NAME, system_python.PYTHON)
     _units(root / "usr/lib/systemd/system")
     _write(root / "etc/mig/omdiscd.toml", commented())
 
@@ -46,18 +37,6 @@ def _write(file: Path, text: str, mode: int = 0o644) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(text, encoding="utf-8")
     file.chmod(mode)
-
-
-def _python(source: Path, into: Path, project: dict[str, object], version: str) -> None:
-    """Stage the Python packages and their dist-info with the entry points."""
-    for package in PACKAGES:
-        shutil.copytree(source / package, into / Path(package).name, ignore=shutil.ignore_patterns("__pycache__"))
-    info = into / f"{control.NAME.replace('-', '_')}-{version}.dist-info"
-    _write(info / "METADATA", METADATA.format(name=project["name"], version=version, summary=project["description"]))
-    _write(info / "INSTALLER", "debian\n")  # pip then leaves it alone
-    groups = {"console_scripts": project["scripts"], **project["entry-points"]}  # type: ignore[dict-item]
-    lines = (f"[{group}]\n" + "".join(f"{k} = {v}\n" for k, v in names.items()) for group, names in groups.items())  # type: ignore[attr-defined]
-    _write(info / "entry_points.txt", "\n".join(lines))
 
 
 def _helpers(into: Path) -> None:

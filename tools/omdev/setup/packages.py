@@ -6,6 +6,7 @@ import importlib.util
 
 from omtools.setup.base import SetupError
 from omtools.setup.debian import COMPILE, RUN, Signs
+from omtools.setup.system_python import VERSION
 
 _SERVICE: Signs = {"keepalived": "keepalived", "nftables": "nft"}  # without a configuration file, keepalived's unit does not start
 GROUPS: dict[str, Signs] = {
@@ -16,7 +17,7 @@ GROUPS: dict[str, Signs] = {
         "parallel": "parallel",
         "xz-utils": "xz",
         # Debian splits it off, and without it there is no venv with pip
-        **({} if importlib.util.find_spec("ensurepip") else {"python3-venv": ""}),
+        **({} if importlib.util.find_spec("ensurepip") else {f"python{VERSION}-venv": ""}),
     },
     "demo": {"povray": "povray", "povray-includes": "", "povray-examples": ""},
     "bench": {**_SERVICE, "runc": "runc", "sshfs": "sshfs", "g++": "g++", "python3-numpy": ""},
@@ -33,9 +34,7 @@ GROUPS: dict[str, Signs] = {
         "systemd": "/usr/lib/systemd/systemd",
         "dbus": "dbus-daemon",
         "libpam-systemd": "",
-        # what the Debian package depends on, which is installed in a node
-        **{f"python3-{name}": "" for name in ("lz4", "msgpack", "protobuf", "psutil", "nacl", "zmq", "xxhash", "zstandard")},
-        "python3-prometheus-client": "",
+        "python3": "/usr/bin/python3",  # runs the tests' jobs
     },
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
     "thorough": {
@@ -52,6 +51,9 @@ GROUPS: dict[str, Signs] = {
         "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",
         "sshfs": "sshfs", "g++": "g++", "python3-numpy": "", **_SERVICE,  # the benchmark's quick round
         "sudo": "sudo", "patchelf": "patchelf",  # HTCondor's hooks, and omdev.setup.condor
+        # what the Debian package of version 0.1.0 depends on, which is upgraded in a node
+        **{f"python3-{name}": "" for name in ("lz4", "msgpack", "protobuf", "psutil", "nacl", "zmq", "xxhash", "zstandard")},
+        "python3-prometheus-client": "",
     },
 }  # fmt: skip
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 from omtools.setup.base import SetupError, need_root, put_stamp, run, say, stamped
+from omtools.setup.system_python import VERSION
 
 from omdev import share_files
 from omdev.setup.clone import PLACE, ROOT, STAMPS, VENV
@@ -21,7 +22,7 @@ def create() -> None:
     need_root("to set up the virtual environment")
     if not _works():
         say(f"creating {VENV}")
-        run([sys.executable, "-m", "venv", "--clear", VENV], hint="on Debian and Ubuntu: apt-get install python3-venv")
+        run([sys.executable, "-m", "venv", "--clear", VENV], hint=f"on Debian and Ubuntu: apt-get install python{VERSION}-venv")
 
 
 def install() -> None:
@@ -37,7 +38,7 @@ def install() -> None:
 
 
 def _key() -> str:
-    return f"{hashlib.sha256((ROOT / 'pyproject.toml').read_bytes()).hexdigest()} {ROOT}"
+    return f"{hashlib.sha256((ROOT / 'pyproject.toml').read_bytes()).hexdigest()} {ROOT} {VERSION}"
 
 
 def _is_current() -> bool:
@@ -53,11 +54,10 @@ def _lead_here() -> None:
 
 
 def _works() -> bool:
-    """Return whether the environment's interpreter runs and belongs to this clone; a copied clone keeps the original's paths."""
+    """Return whether the environment's interpreter runs, has our version and belongs to this clone (a copy keeps the old paths)."""
+    probe = "import sys, sysconfig, pip; print(sys.prefix, sysconfig.get_python_version())"
     try:
-        done = subprocess.run(
-            [VENV / "bin" / "python", "-c", "import sys, pip; print(sys.prefix)"], capture_output=True, text=True, stdin=subprocess.DEVNULL
-        )
+        done = subprocess.run([VENV / "bin" / "python", "-c", probe], capture_output=True, text=True, stdin=subprocess.DEVNULL)
     except OSError:
         return False
-    return done.returncode == 0 and done.stdout.strip() == str(VENV)
+    return done.returncode == 0 and done.stdout.strip() == f"{VENV} {VERSION}"

@@ -5,8 +5,8 @@ Installing openssh-server would start an sshd on the machine.
 
 from __future__ import annotations
 
+import os
 import shutil
-import sys
 from dataclasses import dataclass
 
 from omtools.setup import debian
@@ -15,6 +15,8 @@ from omtools.setup.base import put_stamp, stamped
 from omdev.setup.clone import STAMPS, VENV
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+SYSTEM_PYTHON = os.path.basename(os.path.realpath("/usr/bin/python3"))
+"""The distribution's Python, such as ``python3.11``, which runs the tests' jobs."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,7 @@ TREES = (
         "servers", ("nginx", "postgresql", "python3-psycopg2", "rsync", "curl", "wget", "openmpi-bin", "python3-mpi4py"), (),
         "the tests of real servers and clients", "soak",
     ),
-    Tree("cpython", (f"libpython3.{sys.version_info.minor}-testsuite",), (), "CPython's own tests", "soak"),
+    Tree("cpython", (f"lib{SYSTEM_PYTHON}-testsuite",), (), "CPython's own tests", "soak"),
 )  # fmt: skip
 
 

@@ -161,7 +161,7 @@ def _become(request: Request, identity: Identity, stdio: list[int], failure: int
     keep = [fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (*stdio, failure)]
     for target, fd in enumerate(keep):
         os.dup2(fd, target, inheritable=target < 3)
-    os.closerange(4, 1 << 20)
+    os.closerange(4, max(map(int, os.listdir("/proc/self/fd"))) + 1)  # some builds of Python call close(2) for each number
     if controlling_tty:
         tty = next(fd for fd in range(3) if os.isatty(fd))
         fcntl.ioctl(tty, termios.TIOCSCTTY, 0)

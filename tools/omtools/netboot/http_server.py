@@ -15,7 +15,6 @@ from omdiscd.requests.invitations import clock
 
 from mig.errors import BadInput, MigError
 from mig.messages.node_control import Invited
-from mig.tasks import wait_for
 from omtools.client import Client, Lost
 from omtools.netboot import access, boot_files, image, store
 from omtools.netboot.card import Card
@@ -69,8 +68,8 @@ class HttpServer:
         self._connections.append(addr)
         try:
             if self._connections.count(addr) <= _MAX_PER_ADDRESS:
-                request = await wait_for(reader.readuntil(b"\r\n\r\n"), _REQUEST_S)
-                await wait_for(_send(writer, await self._respond(request, addr)), _DOWNLOAD_S)
+                request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _REQUEST_S)
+                await asyncio.wait_for(_send(writer, await self._respond(request, addr)), _DOWNLOAD_S)
         except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             pass  # the client has gone or is no HTTP client; a booting machine asks again
         finally:

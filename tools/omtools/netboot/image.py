@@ -13,7 +13,7 @@ from pathlib import Path
 from omdiscd.service import UNIT
 
 from mig import binaries, installation, paths
-from omtools.setup import debian
+from omtools.setup import debian, system_python
 from omtools.setup.base import SetupError, run
 
 DIRECTORY = paths.STATE / "netboot" / "image"
@@ -30,7 +30,7 @@ _KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 _TOOLS: debian.Signs = {"mmdebstrap": "mmdebstrap", "squashfs-tools": "mksquashfs", "debian-archive-keyring": _KEYRING}
 _PACKAGES = (
     "linux-image-amd64", "initramfs-tools", "live-boot", "busybox", "zstd", "ipxe", "systemd-sysv", "systemd-timesyncd", "udev", "dbus",
-    "kmod", "iproute2", "procps", "python3", "criu", "python3-pycriu", *(p.split()[0] for p in debian.PYTHON.values()),
+    "kmod", "iproute2", "procps", "criu", "python3-pycriu", "libstdc++6",
 )  # fmt: skip
 _NOT_UNPACKED = (
     *(f"/usr/share/{d}/*" for d in ("doc", "man", "info", "locale")),
@@ -38,14 +38,13 @@ _NOT_UNPACKED = (
 )
 """What a node has no use for. The whole image stays in its memory."""
 _MASKED = ("apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "fstrim.timer", "systemd-firstboot.service")
-_MODULES = "usr/lib/python3/dist-packages"
 _BUILD_S = 4 * 3600
 
 _COPY_OVERLAY = f"""\
 #!/bin/sh
 [ "$1" = prereqs ] || cp -a /{OVERLAY}/. "$rootmnt"
 """
-_JOIN_UNIT = """\
+_JOIN_UNIT = f"""\
 [Unit]
 Description=join the openMosix pool
 Wants=network-online.target
@@ -55,7 +54,7 @@ After=network-online.target
 Type=oneshot
 RemainAfterExit=yes
 ExecStartPre=/usr/bin/mosctl setup
-ExecStart=/usr/bin/python3 -u -m omtools.netboot.node
+ExecStart={system_python.PYTHON} -u -m omtools.netboot.node
 StandardOutput=journal+console
 
 [Install]
@@ -149,23 +148,26 @@ def _bootstrap(work: Path, include: Sequence[str], mirror: str) -> None:
 
 
 def _install_project(root: Path) -> None:
-    """Copy the running installation into ``root``, to where the Debian package has its files, and enable the services."""
+    """Copy this installation and its Python into ``root``, to where the Debian package has its files, and enable the services."""
+    python, modules = system_python.copy_interpreter(root), system_python.below(root, system_python.MODULES)
+    run(["chroot", root, "sh", "-c", 'umask 022; exec "$@"', "sh", python, "-m", "venv", "--without-pip", paths.SYSTEM_VENV])
     for package in ("mig", "omdiscd", "omtools"):
         spec = importlib.util.find_spec(package)
         assert spec and spec.origin
-        _copy_tree(Path(spec.origin).parent, root / _MODULES / package)
+        _copy_tree(Path(spec.origin).parent, modules / package)
     project = importlib.metadata.distribution(installation.PACKAGE)
+    system_python.copy_dependencies(project, modules)
     for name in ("METADATA", "entry_points.txt"):
-        _write(root / _MODULES / f"openmosix_userspace-{project.version}.dist-info" / name, project.read_text(name) or "")
+        _write(modules / f"openmosix_userspace-{project.version}.dist-info" / name, project.read_text(name) or "")
     for command in project.entry_points.select(group="console_scripts"):
-        _write(root / "usr/bin" / command.name, debian.SCRIPT.format(module=command.module, function=command.attr), 0o755)
+        _write(root / "usr/bin" / command.name, system_python.SCRIPT.format(module=command.module, function=command.attr), 0o755)
     (root / "usr/libexec/mig").mkdir(parents=True)
     for name in binaries.SOURCES:
         shutil.copyfile(paths.libexec() / name, root / "usr/libexec/mig" / name)
         (root / "usr/libexec/mig" / name).chmod(0o755)
     for name, text in _SYSTEM_FILES.items():
         _write(root / name, text)
-    run(["chroot", root, "/usr/bin/python3", "-m", "compileall", "-q", f"/{_MODULES}"])
+    run(["chroot", root, system_python.PYTHON, "-m", "compileall", "-q", system_python.MODULES])
     run(["chroot", root, "/usr/bin/systemctl", "--root=/", "enable", "systemd-networkd", "omdiscd", "omdiscd-join"])
     run(["chroot", root, "/usr/bin/systemctl", "--root=/", "mask", *_MASKED])
 

@@ -18,27 +18,6 @@ Signs = Mapping[str, str]
 """A map from package names to a command or path whose presence shows that the package is installed; "" means ask dpkg."""
 COMPILE: Signs = {"gcc": "gcc", "libc6-dev": "/usr/include/stdio.h", "libssl-dev": "/usr/include/openssl/ssl.h"}
 RUN: Signs = {"iproute2": "ip", "procps": "ps", "util-linux": "unshare"}
-PYTHON = {
-    "lz4": "python3-lz4 (>= 4)",
-    "msgpack": "python3-msgpack (>= 1.0)",
-    "prometheus-client": "python3-prometheus-client (>= 0.16)",
-    "protobuf": "python3-protobuf (>= 3.21)",  # as Debian counts: Python's own number of it is 4.21
-    "psutil": "python3-psutil (>= 5.9)",
-    "pynacl": "python3-nacl (>= 1.5)",
-    "pyzmq": "python3-zmq (>= 24)",
-    "xxhash": "python3-xxhash (>= 3)",
-    "zstandard": "python3-zstandard (>= 0.20)",
-}
-"""Maps the dependencies in pyproject.toml to Debian packages."""
-SCRIPT = """\
-#!/usr/bin/python3
-import sys
-
-from {module} import {function}
-
-sys.exit({function}())
-"""
-"""The template of a command in /usr/bin."""
 _STATUS = Path("/var/lib/dpkg/status")
 _UBUNTU = Path("/usr/share/distro-info/ubuntu.csv")
 _ADMIN_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

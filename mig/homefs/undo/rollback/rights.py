@@ -6,14 +6,13 @@ import contextlib
 import ctypes
 import os
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mig.homefs.credentials import Groups
 from mig.homefs.guest import Guest
 from mig.kernel import syscalls
 from mig.kernel.libc import oserror
 
-T = TypeVar("T")
 _libc = ctypes.CDLL(None, use_errno=True)
 _CAPABILITY_VERSION_3 = 0x20080522
 _CAP_DAC_OVERRIDE = 1 << 1
@@ -94,7 +93,7 @@ def owns(fd: int) -> bool:
     return syscalls.setfsuid(-1) in (0, os.stat(fd).st_uid)
 
 
-def reading(read: Callable[[], T]) -> T:
+def reading[T](read: Callable[[], T]) -> T:
     """Call ``read`` as the thread's user, and as root if that is denied.  The result must not be disclosed to the user.
 
     The user comes first because root is nobody on NFS with root_squash.

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from mig.homefs import directories
 from mig.homefs import protocol as p
@@ -33,7 +33,6 @@ _RENAME_WHITEOUT = 1 << 2
 _PUNCH_HOLE, _ZERO_RANGE = 0x2, 0x10
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
-T = TypeVar("T")
 
 
 class UndoLayer:
@@ -140,13 +139,13 @@ class UndoLayer:
         f = self._o.handles.file(fh)
         return f.key == key and f.flags & os.O_ACCMODE != os.O_RDONLY
 
-    def _attributes(self, o: _Open, do: Callable[[], T], *, attributes: bool) -> T:
+    def _attributes[T](self, o: _Open, do: Callable[[], T], *, attributes: bool) -> T:
         if (file := self._touch(o.key, o.fd)) is None:
             return do()
         with file.contents.lock, self._changing(file, o.fd, attributes=attributes):
             return do()
 
-    def _truncate(self, o: _Open, size: int, do: Callable[[], T], *, writes: bool = False, attributes: bool = False) -> T:
+    def _truncate[T](self, o: _Open, size: int, do: Callable[[], T], *, writes: bool = False, attributes: bool = False) -> T:
         if not writes:
             syscalls.access(f"/proc/self/fd/{o.fd}", os.W_OK)
         if (file := self._touch(o.key, o.fd, writes=writes)) is None:
@@ -154,7 +153,7 @@ class UndoLayer:
         with file.contents.lock:
             return self._clear(file, o.fd, size, _EVER, size, do, attributes=attributes)
 
-    def _clear(self, file: File, fd: int, start: int, end: int, size: int, do: Callable[[], T], *, attributes: bool = False) -> T:
+    def _clear[T](self, file: File, fd: int, start: int, end: int, size: int, do: Callable[[], T], *, attributes: bool = False) -> T:
         """Log and run ``do``, which zeroes or cuts off the range from ``start`` to ``end`` and leaves the file with ``size`` bytes."""
         self._log.save(file, fd, start, end)
         attributes = attributes or bool(file.attributes[0] & _SET_ID)

@@ -8,7 +8,6 @@ import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from mig.homefs.undo import checksum
 from mig.homefs.undo import records as r
@@ -16,7 +15,6 @@ from mig.homefs.undo.checksum import down, up
 from mig.homefs.undo.writer.copy_ahead import CopyAhead
 from mig.kernel.fullio import pread_all
 
-T = TypeVar("T")
 PARTIAL = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EFBIG, errno.EINTR, errno.ENOMEM)
 """Errors after which a request may have been executed in part."""
 
@@ -118,7 +116,7 @@ class Checksum:
         finally:
             self._store(self._total)
 
-    def clear(self, reader: Callable[[], int], first: int, last: int, size: int, do: Callable[[], T]) -> T:
+    def clear[T](self, reader: Callable[[], int], first: int, last: int, size: int, do: Callable[[], T]) -> T:
         """Run ``do``, which zeroes or cuts off ``first`` to ``last`` and leaves the file with ``size`` bytes, and update the checksum."""
         last = min(last, self.size)
         start, end, old, new = 0, checksum.BLOCK, 0, 0
