@@ -36,7 +36,7 @@ from mig.messages import departure, home
 from mig.messages.file_server import Original
 from mig.messages.migration import HomesPart
 from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
-from mig.migration.errors import Changed
+from mig.migration.errors import Changed, late_connections, renamed_error
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
@@ -54,10 +54,6 @@ def _stat_all(paths: list[str]) -> None:
     for path in paths:
         with contextlib.suppress(OSError):
             os.lstat(path)
-
-
-def _renamed_error(names: set[str]) -> Changed:
-    return Changed(f"{min(names)} was renamed or replaced at home in the middle of the move", hint="try again")
 
 
 class HostSource(SourceBase):
@@ -129,7 +125,7 @@ class HostSource(SourceBase):
                 self.keeper.buffers.before_freeze(self.inet.values())
                 if self.keeper.tracers.opens:
                     await asyncio.to_thread(self.keeper.tracers.opens.rewind)
-                await self.freeze()
+                await self._freeze()
                 self.keeper.tracers.opens.check()
                 if self.keeper.tracers.opens and not (self.leaves and self._goes_home()):
                     raise MoveFailed("it is opening a named pipe, device or directory, for which it must come home first", hint="try again")
@@ -139,7 +135,7 @@ class HostSource(SourceBase):
                 if (why := self.unfit()) and not self.store:
                     raise MoveFailed(why, hint="try again")
                 if self.inet and not self.facts.connected:
-                    raise MoveFailed("it connected to the network while the move was prepared", hint="try again")
+                    raise Changed("it connected to the network while the move was prepared", hint="try again")
                 if self.inet:
                     await reach(Fault.BEFORE_PACKETS_HELD)
                     await self._hold_network()
@@ -162,7 +158,7 @@ class HostSource(SourceBase):
                 if expired.error:
                     raise MoveFailed(expired.error)
                 if renamed := set(expired.misnamed) - self.misnamed:
-                    raise _renamed_error(renamed)
+                    raise renamed_error(renamed)
                 self._refuse_copies(expired.originals)
                 self.prepared.sync()
             case Step.LOCKS:
@@ -180,7 +176,7 @@ class HostSource(SourceBase):
             case Step.VERIFY:
                 self.verify()
                 if self._knows and (renamed := await self._replaced() - self.misnamed):
-                    raise _renamed_error(renamed)
+                    raise renamed_error(renamed)
 
     async def search_holders(self) -> None:
         """Search if the guest uses home's own files. Its deputies keep what it had when it first left."""
@@ -317,12 +313,25 @@ class HostSource(SourceBase):
         """Give the guest's user a warning."""
         await self.keeper.tell_agent(home.Notice(kind="error", text=text, prints=True))
 
+    def _has_new_connection(self) -> bool:
+        """Return whether the guest is connected to a service for which the destination has not prepared."""
+        known = {e.id for e in self.facts.externals}
+        return any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
+
+    async def _freeze(self) -> None:
+        try:
+            await self.freeze()
+        except MoveFailed as e:
+            if self._has_new_connection():
+                raise Changed(e.message, hint=e.hint) from e
+            raise
+
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`Freezer._not_now`."""
         if why := super()._not_now(waiting, diag):
             return why
-        self.proxies.hang_up_closed(self.targets, but=(known := {e.id for e in self.facts.externals}))
-        if self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals):
+        self.proxies.hang_up_closed(self.targets, but={e.id for e in self.facts.externals})
+        if self.keeper.services.making or self._has_new_connection():
             return "it has been connecting to services at home"
         if self.store and (found := internal.external(self.inet.values())):
             return f"it has had {min(found)}"
@@ -418,7 +427,7 @@ class HostSource(SourceBase):
     async def _dump(self) -> None:
         if self.keeper.mode == "remote":  # first: CRIU asks home where an unlinked file has holes
             await asyncio.to_thread(write_back, list(self.targets))
-        with self.keeper.criu_crash.risked(), self.keeper.tracers.dumping():
+        with late_connections(), self.keeper.criu_crash.risked(), self.keeper.tracers.dumping():
             await self.dump(self.facts.pid, self.prepared.cell.freezer)
         if self.keeper.positions is not None and self.facts.shared_files:
             await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets, as_owner.of(self.facts))

@@ -41,6 +41,7 @@ from mig.messages.message import read
 from mig.messages.migration import Failed, KeepersRequest
 from mig.messages.units import Unit
 from mig.messages.watch import Costs, Look, Looked
+from mig.migration.errors import Changed
 from mig.migration.journal import ABORTED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -335,7 +336,7 @@ class Keeper(RunningKeeper):
                 await self._freeze()
                 await self._report_frozen()
             await self.watchers.changed()
-            await self._not_moved(as_error(result, what, self.node.name))
+            await self._not_moved(as_error(result, what, self.node.name), is_transient=isinstance(result.cause, Changed))
             return
         moved: MoveResult = {**result.times(), **source.moved()}
         log.info("moved on to %s: %s", to.name, moved)

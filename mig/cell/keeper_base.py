@@ -218,8 +218,8 @@ class KeeperBase:
                 self.row.state = "running" if self.row.state == "moving" else self.row.state
                 await self._not_moved(error)
 
-    async def _not_moved(self, error: MigError) -> None:
-        await self.tell_agent(departure.Moved(ok=False, error=error.to_wire()))
+    async def _not_moved(self, error: MigError, *, is_transient: bool = False) -> None:
+        await self.tell_agent(departure.Moved(ok=False, error=error.to_wire(), is_transient=is_transient or None))
 
     def close(self) -> None:
         """Release everything except the journal."""

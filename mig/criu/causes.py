@@ -21,6 +21,7 @@ class Cause(NamedTuple):
 
 _AGAIN = "try again; if it fails in the same way, take another node"
 _AT_HOME = "let the program close it, or run it at home"
+_FOREIGN_SOCKET = r"ext-unix-sk|External socket|half of stream unix|unix: .*peer"
 _KNOWN: tuple[tuple[str, Cause], ...] = (
     (r"lsm types|lsm profile|can't render profile", Cause(
         "its AppArmor or SELinux profile cannot be set there", "load the same profile on that node, or take another node")),
@@ -28,7 +29,7 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "root lacks CAP_SYS_RESOURCE on this node", "{helpers} there, for the shim that does without it")),
     (r"Connected TCP socket|tcp-established|sk queue|inet:", Cause(
         "one of its network connections cannot be carried", "try again, or wait until it is over")),
-    (r"ext-unix-sk|External socket|half of stream unix|unix: .*peer", Cause(
+    (_FOREIGN_SOCKET, Cause(
         "it has a unix socket to a process that stays behind", "close the connection, or move both ends together as one tree")),
     (r"Can't lookup mount", Cause(
         "it has a file open from another mount namespace", "start the program, and its redirections, from inside the node")),
@@ -75,6 +76,11 @@ _UNKNOWN = {
     "dump": Cause("it has or does something that cannot be saved", _REPORT),
     "restore": Cause("part of its state could not be recreated there", _REPORT),
 }
+
+
+def is_foreign_socket(line: str) -> bool:
+    """Return whether a CRIU error line is about a unix socket whose peer is outside the tree."""
+    return re.search(_FOREIGN_SOCKET, line) is not None
 
 
 def cause(line: str, doing: str) -> Cause:

@@ -36,6 +36,8 @@ class Moved(Message, op="moved", by="the keeper"):
     ok: bool
     result: MoveResult | None = None
     error: ErrorMap | None = None
+    is_transient: bool | None = None
+    """Whether the move failed because the guest changed after its inspection, so that a retry helps."""
 
 
 @record(frozen=True, kw_only=True)

@@ -51,7 +51,7 @@ from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import SourcesPart
 from mig.migration import flag_check, home_locks, image_checks, mapped_locks, pause_warmup, workdir
-from mig.migration.errors import Changed
+from mig.migration.errors import Changed, renamed_error
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
 from mig.migration.holder_check import HolderCheck
@@ -432,7 +432,7 @@ class SourceBase(Freezer):
         if not self.group.is_frozen():
             raise MoveFailed("somebody thawed its cgroup meanwhile")
         if self._files is not None and (name := self._files.replaced()):
-            raise Changed(f"{name} was renamed or replaced at home in the middle of the move", hint="try again")
+            raise renamed_error([name])
         self._refuse_holders()
         self.last_search.verify()
         self.dest.verify()

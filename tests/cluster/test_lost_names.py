@@ -91,8 +91,7 @@ def test_a_log_that_home_rotates_in_the_middle_of_a_move(lab: Any) -> None:
         lab.run("n1", f"cd /tmp/{home} && mv log log.1 && touch log", 1000, check=True)
         (faults / "after_dump").unlink()
         r = move.result()
-        assert r.returncode == 4 and f"/tmp/{home}/log was renamed or replaced at home in the middle of the move" in r.stderr, r.stderr
-        s.move("n3")
+        assert r.returncode == 0, r.stderr  # at the second attempt
         s.do("f.write('kept'); f.flush()")
         assert s.ask("open(rotated).read(), open(log).read()") == ("kept", "")
 

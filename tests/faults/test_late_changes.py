@@ -92,12 +92,28 @@ def test_a_protection_key_is_kept(faults: Faults, guest: Servant) -> None:
 
 
 @pytest.mark.thorough
-def test_a_move_from_a_host_fails_with_outdated_flags(faults: Faults, guest: Servant) -> None:
+def test_a_move_from_a_host_is_retried_with_the_new_flags(faults: Faults, guest: Servant) -> None:
     guest.move("n3")
     moved = migrate_during(faults, guest, "wipe_on_fork()", source="n3")
-    assert "attributes of its memory" in moved.stderr, moved
-    guest.move("n2")
-    assert guest.ask("in_child()") == 0
+    assert (moved.returncode, guest.ask("in_child()")) == (0, 0), moved
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", [HOME, "n3"])
+@pytest.mark.parametrize("kind", ["SOCK_DGRAM", "SOCK_STREAM"])
+def test_a_new_connection_to_a_service_moves_along(lab: LabUnderTest, faults: Faults, guest: Servant, source: str, kind: str) -> None:
+    """As syslog(3) and a lookup in SSSD make one."""
+    path = guest.ask("steps + '/service'")
+    with servant(lab) as service:
+        service.do(f"s = socket.socket(socket.AF_UNIX, socket.{kind}); s.bind({path!r}); s.type == socket.SOCK_STREAM and s.listen()")
+        if source != HOME:
+            guest.move(source)
+        service.begin("bool(c := s.accept()[0] if s.type == socket.SOCK_STREAM else s)")
+        moved = migrate_during(faults, guest, f"c = socket.socket(socket.AF_UNIX, socket.{kind}); c.connect({path!r})", source=source)
+        service.answer()
+        assert (moved.returncode, where(lab, guest.pid)) == (0, "n2"), moved
+        guest.do("c.send(b'line')")
+        assert service.ask("c.recv(9)") == b"line"
 
 
 @pytest.mark.thorough
@@ -184,9 +200,6 @@ def test_the_answer_of_a_service_that_has_closed_meanwhile_arrives(lab: LabUnder
         finally:
             faults.clear("n2", "before_prepare")
         moved = move.result()
-        if source != HOME:  # only a first move is retried
-            assert "a service closed" in moved.stderr, moved
-            guest.move("n2")
         assert where(lab, guest.pid) == "n2", moved
         assert guest.ask("c.recv(9), c.recv(9)") == (b"answer", b"")
 

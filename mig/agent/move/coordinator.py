@@ -281,7 +281,17 @@ class MoveCoordinator:
     # -- later moves -----------------------------------------------------------------------------------------------------------
 
     async def _move_on(self, order: MoveOrder) -> MoveResult:
-        """Have the present keeper move the guest, and wait for the outcome."""
+        """Have the present keeper move the guest, and retry if the guest changes meanwhile."""
+        for _ in range(TRIES):
+            answer = await self._hop_once(order)
+            if answer.ok:
+                return answer.result or {}
+            if not answer.is_transient or order.answered:
+                break
+        raise MigError.from_wire(answer.error)
+
+    async def _hop_once(self, order: MoveOrder) -> departure.Moved:
+        """Make one attempt, and return the source's report once the guest has arrived or the move is rolled back."""
         g, k, wanted = self._guest, self._keepers.current, order.wanted
         if g.life.is_over:
             raise MoveFailed(f"{g.name} ended on {g.row.where} before it was moved")
@@ -313,12 +323,11 @@ class MoveCoordinator:
         elif hop.unconfirmed is not None and answer.result is None:
             await self._report_replaced(hop.unconfirmed, order)
         await self._resources.settle_names(back=not answer.ok, done=True)
-        if not answer.ok:
-            raise MigError.from_wire(answer.error)
-        await self._await_arrival(epoch, to.name)
-        g.update(nmigs=g.row.nmigs + 1)
-        self._set_host(to, order.boots)
-        return answer.result or {}
+        if answer.ok:
+            await self._await_arrival(epoch, to.name)
+            g.update(nmigs=g.row.nmigs + 1)
+            self._set_host(to, order.boots)
+        return answer
 
     async def _replace_file_server(self) -> None:
         """Replace a killed file server before a move. Raises :class:`MigError` if the guest cannot continue without its undo log."""

@@ -49,7 +49,7 @@ class MoveOrder:
 
     def begin(self, mid: str) -> str:
         """Record and return the id of an attempt at the move."""
-        self.mid = mid
+        self.mid, self.step = mid, "ask"
         return mid
 
     def set_source(self, here: str) -> None:
