@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from omtools.setup import system_python
 
 from tests.cluster.conftest import LabUnderTest, make_name
 from tests.support.lab.helpers import COUNT
@@ -75,9 +74,9 @@ def test_it_is_installed_upgraded_and_removed_under_running_guests(machine: Boot
     pair = Pair(machine)
 
     machine.run("cp", str(packages[1]), "/root/")
-    without_python = f"mount --bind /dev/null {Path(sys.executable).resolve()}; ! dpkg -i /root/{packages[1].name} 2>&1"
-    said = machine.run("unshare", "--mount", "sh", "-ec", without_python).stdout
-    assert f"needs python{system_python.VERSION} in /usr/bin or /usr/local/bin" in said
+    machine.sh(f"cd /root; dpkg-deb -R {packages[1].name} other; sed -i 's/python3[.][0-9]*/python3.99/' other/DEBIAN/preinst")
+    machine.sh("cd /root; dpkg-deb -Znone -b other other.deb")
+    assert "needs python3.99 in /usr/bin or /usr/local/bin" in dpkg(machine, "-i", "/root/other.deb", check=False)
     assert machine.run("dpkg-query", "-Wf", "${db:Status-Status}", NAME).stdout == "installed"
     machine.wait_for("SubState", "running")
     pair.go_on()

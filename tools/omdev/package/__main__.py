@@ -25,7 +25,7 @@ def build(into: Path) -> Path:
         tree.lay(ROOT, root, version)
         control.write(root, version)
         tree.settle(root)
-        run(["dpkg-deb", "--root-owner-group", "-Zxz", "--build", root, file], hint="it is built on Debian or Ubuntu")
+        run(["dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--build", root, file], hint="it is built on Debian or Ubuntu")
     return file
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import tempfile
@@ -17,6 +18,7 @@ _PACKAGES = ("mig", "daemon/omdiscd", "tools/omtools")
 _DISTRIBUTION_MODULES = Path("/usr/lib/python3/dist-packages")
 _OLDEST_DISTRIBUTION = 11
 """The minor version of Debian 12's python3."""
+_SHIM = "mig/criu/shim.c"
 _METADATA = """\
 Metadata-Version: 2.1
 Name: {name}
@@ -76,8 +78,10 @@ def _plug_in_path(file: Path) -> None:
 
 
 def _forwarders(modules: Path, into: Path) -> None:
+    """Stage what agents and keepers of an older package still open below ``into``: their helpers, and the source that they hash."""
     for helper in (modules / "mig").rglob("*.py"):
         if b'\nif __name__ == "__main__":' in helper.read_bytes():
             name = helper.relative_to(modules)
             (into / name).parent.mkdir(parents=True, exist_ok=True)
             (into / name).write_text(_FORWARDER.format(python=system_python.PYTHON, module=".".join(name.with_suffix("").parts)))
+    (into / _SHIM).symlink_to(os.path.relpath(modules / _SHIM, (into / _SHIM).parent))
