@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent.move import held_memory
-from mig.kernel import cgroup, fuse_abort, pidfd, procfs
+from mig.kernel import cgroup, fuse_abort, pidfd, procfs, strictfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
@@ -99,7 +99,7 @@ def _has_guest(d: Path) -> bool:
     A stored guest has no cell, and nothing else leads from the directory to its keeper. But it has an agent on this node.
     """
     if d.parent == workdir.DISK:
-        return any(paths.AGENTS.glob("*.sock"))
+        return any(strictfs.glob(paths.AGENTS, "*.sock"))
     try:
         return CellGroup(_root() / f"{paths.CELL_GROUP}{d.name.removesuffix('.destination')}").populated()
     except FileNotFoundError:

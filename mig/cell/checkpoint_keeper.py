@@ -27,6 +27,7 @@ from mig.checkpoints.disk import State
 from mig.checkpoints.full_images import MergedPages, merge_memory
 from mig.criu import images
 from mig.errors import MigError, MoveFailed
+from mig.kernel import strictfs
 from mig.memory.checkpoint_pages import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
@@ -82,7 +83,7 @@ class CheckpointKeeper(StoredKeeper):
     def pages(self) -> dict[str, MergedPages]:
         """Give up post-copy: make the images list all memory, and return the pages that each page image is to contain."""
         if self._pages is None:
-            self._pages = merge_memory(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
+            self._pages = merge_memory(Path(self.img), Memory.load(self.memory)) if strictfs.exists(self.memory) else {}
             self.lacking = None
         return self._pages
 

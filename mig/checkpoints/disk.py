@@ -38,7 +38,7 @@ from mig.errors import BadInput
 from mig.homefs.undo import files
 from mig.homefs.undo.writer import durable
 from mig.homefs.undo.writer.generation import Generation, remove_generation
-from mig.kernel import pidfd
+from mig.kernel import pidfd, strictfs
 from mig.memory.checkpoint_pages import THERE, Memory
 from mig.memory.checkpoint_pages import Damaged as Damaged
 from mig.migration import workdir
@@ -213,7 +213,7 @@ class CheckpointDir:
     @property
     def is_restart_pending(self) -> bool:
         """Whether omdiscd has begun a recovery that has neither succeeded nor been refused."""
-        return (self.directory / _RESTARTING).exists()
+        return strictfs.exists(self.directory / _RESTARTING)
 
     def record_restart(self) -> None:
         (self.directory / _RESTARTING).touch()
@@ -223,7 +223,7 @@ class CheckpointDir:
 
     def lost_power(self) -> bool:
         """Return whether this machine has rebooted without a clean shutdown since the job ran."""
-        return self.about().boot != pidfd.boot_id() and not (self.directory / _IN_ORDER).exists()
+        return self.about().boot != pidfd.boot_id() and not strictfs.exists(self.directory / _IN_ORDER)
 
     def trusted(self, number: int) -> bool:
         """Return whether home's files can be rolled back to this checkpoint: no power failure has lost changes from before it."""
@@ -332,14 +332,14 @@ class CheckpointDir:
         """
         d, numbers = self.directory / f"{number}{UNFINISHED}", self.numbers()
         free = [n for n in numbers if n < self.needed(max(1, self.count - 1)) and n not in self.held]
-        places = [*self.directory.glob(f"*{UNFINISHED}"), *(self.directory / str(n) for n in free)]
-        old = next((p for p in places if (p / _MEMORY / THERE).exists()), None)
+        places = [*strictfs.glob(self.directory, f"*{UNFINISHED}"), *(self.directory / str(n) for n in free)]
+        old = next((p for p in places if strictfs.exists(p / _MEMORY / THERE)), None)
         there = sum(f.stat().st_blocks * 512 for f in (old / _MEMORY).iterdir()) if old is not None else 0
         workdir.room_on_disk(self.directory, max(0, size - there))
         if old is not None and old != d:
             shutil.rmtree(d, ignore_errors=True)
             old.rename(d)
-        for other in self.directory.glob(f"*{UNFINISHED}"):
+        for other in strictfs.glob(self.directory, f"*{UNFINISHED}"):
             if other != d:
                 shutil.rmtree(other, ignore_errors=True)
         self.abort(number)
@@ -370,7 +370,7 @@ class CheckpointDir:
         _write(d / "state", dataclasses.asdict(state))
         sums = {str(f.relative_to(d)): _sum(f) for f in _files(d)}
         _write(d / "sums", {"files": sums, _MEMORY: memory})
-        for place in [d / "img", *d.glob(_MEMORY), d]:
+        for place in [d / "img", *strictfs.glob(d, _MEMORY), d]:
             _sync(place)
         d.rename(self.directory / str(number))
         _sync(self.directory)
@@ -389,7 +389,7 @@ class CheckpointDir:
     def abort(self, number: int) -> None:
         """Abort the unfinished checkpoint ``number``, keeping its memory for the next one to reuse."""
         d = self.directory / f"{number}{UNFINISHED}"
-        if not (d / _MEMORY / THERE).exists():
+        if not strictfs.exists(d / _MEMORY / THERE):
             shutil.rmtree(d, ignore_errors=True)
             return
         shutil.rmtree(d / "img", ignore_errors=True)
@@ -405,7 +405,7 @@ class CheckpointDir:
     def clear(self) -> None:
         """Remove all checkpoints, complete or not, but keep the undo log."""
         self.drop(self.numbers())
-        for unfinished in self.directory.glob(f"*{UNFINISHED}"):
+        for unfinished in strictfs.glob(self.directory, f"*{UNFINISHED}"):
             shutil.rmtree(unfinished, ignore_errors=True)
 
     def forget(self) -> None:
@@ -425,7 +425,7 @@ class CheckpointDir:
         for name, told in sums.items():
             if _sum(d / name) != tuple(told):
                 raise Damaged(f"checkpoint {number} of {self.name} is damaged: {name} does not match its checksum")
-        if (d / _MEMORY).exists():
+        if strictfs.exists(d / _MEMORY):
             memory = Memory.load(d / _MEMORY)
             try:
                 memory.check()
@@ -456,7 +456,7 @@ def everything() -> list[CheckpointDir]:
 
 def _files(d: Path) -> list[Path]:
     """Return the files of a checkpoint that have checksums: all except memory pages, which have fingerprints."""
-    return sorted(f for f in d.rglob("*") if f.is_file() and (f.parent.name != _MEMORY or f.name == THERE))
+    return sorted(f for f in strictfs.files_below(d) if f.parent.name != _MEMORY or f.name == THERE)
 
 
 def _write(file: Path, m: dict[str, Any]) -> None:
@@ -489,7 +489,7 @@ def _sum(file: Path) -> tuple[int, bytes]:
 def _sync(d: Path) -> None:
     """Sync the directory ``d`` and the files in it."""
     for f in [*d.iterdir(), d]:
-        if f.is_file() or f == d:
+        if strictfs.is_file(f) or f == d:
             fd = os.open(f, os.O_RDONLY)
             try:
                 os.fsync(fd)

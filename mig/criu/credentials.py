@@ -13,6 +13,7 @@ from typing import Any
 
 from mig.criu import images, layout
 from mig.errors import MigError
+from mig.kernel import strictfs
 from mig.model import ProcessFacts
 
 
@@ -59,7 +60,7 @@ class Withheld:
 
 def _threads(img_dir: str | os.PathLike[str]) -> Iterator[tuple[Path, bytes, Any]]:
     """Yield the path, magic and core entry of every thread's image. Zombies have no credentials and are skipped."""
-    for path in sorted(Path(img_dir).glob("core-*.img")):
+    for path in sorted(strictfs.glob(Path(img_dir), "core-*.img")):
         magic, (core,) = images.read_entries(path, layout.image("core").core_entry)
         if core.HasField("thread_core") and core.thread_core.HasField("creds"):
             yield path, magic, core

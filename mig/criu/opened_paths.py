@@ -13,6 +13,7 @@ from typing import Any
 from mig.criu import images, layout
 from mig.criu.semaphores import IN_IMAGES
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
+from mig.kernel import strictfs
 
 _LISTEN = 10
 _BY_MODE = {os.O_RDONLY: READS, os.O_WRONLY: WRITES}
@@ -24,7 +25,7 @@ def opened(img_dir: str | os.PathLike[str]) -> list[tuple[str, int]]:
 
     def every(pattern: str, module: str, message: str) -> list[Any]:
         kind = getattr(layout.image(module), message)
-        return [e for path in img.glob(pattern) for e in images.read_entries(path, kind)[1]]
+        return [e for path in strictfs.glob(img, pattern) for e in images.read_entries(path, kind)[1]]
 
     memory = every("mm-*.img", "mm", "mm_entry")
     held = {e.id for e in every("fdinfo-*.img", "fdinfo", "fdinfo_entry")}
@@ -88,7 +89,7 @@ def descriptors(img_dir: str | os.PathLike[str]) -> dict[tuple[int, int], images
     img = Path(img_dir)
     files = {f.id: f for f in images.list_files(img)}
     out = {}
-    for path in img.glob("ids-*.img"):
+    for path in strictfs.glob(img, "ids-*.img"):
         (ids,) = images.read_entries(path, layout.image("core").task_kobj_ids_entry)[1]
         for e in images.read_entries(img / f"fdinfo-{ids.files_id}.img", layout.image("fdinfo").fdinfo_entry)[1]:
             if e.id in files:

@@ -14,6 +14,7 @@ from mig.errors import CannotMove
 from mig.guard import state
 from mig.guard.client import SILENT, ask
 from mig.guard.state import Guarded
+from mig.kernel import strictfs
 from mig.messages import nodes
 from mig.model import NodeInfo
 
@@ -115,7 +116,7 @@ async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bo
     else:
         has_resumed = True
     finally:
-        if has_resumed or not kept.directory.exists():  # or an agent has adopted the job, without a guard
+        if has_resumed or not strictfs.exists(kept.directory):  # or an agent has adopted the job, without a guard
             state.note_over(g)
 
 

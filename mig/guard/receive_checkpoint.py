@@ -14,6 +14,7 @@ from mig.checkpoints.disk import KEPT, About, CheckpointDir
 from mig.errors import MigError, MoveFailed
 from mig.guard import replicate, state
 from mig.guard.files.store import Replica
+from mig.kernel import strictfs
 from mig.messages.guard import Counts, Ready, Refused
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ def _settle(store: Replica, kept: CheckpointDir) -> None:
     for number in reversed(kept.numbers()):
         if number == store.mark:
             return
-        if (store.directory / str(number)).exists():
+        if strictfs.exists(store.directory / str(number)):
             store.commit(number)
             return
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from mig import eventloop, wire
 from mig.checkpoints.disk import CheckpointDir, State
 from mig.errors import MigError
+from mig.kernel import strictfs
 from mig.memory.checkpoint_pages import Damaged, Memory, differing
 from mig.memory.source.fingerprints import Fingerprints
 from mig.messages.guard import All, Blocks, Checkpoint, Counts, Has, Known, Page, Refused
@@ -42,7 +43,7 @@ def send(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
     meanwhile.
     """
     img, state = kept.directory / str(number) / "img", kept.state(number)
-    memory = Memory.load(kept.memory(number)) if kept.memory(number).exists() else None
+    memory = Memory.load(kept.memory(number)) if strictfs.exists(kept.memory(number)) else None
     try:
         files = sorted((f.name, f.stat().st_size) for f in img.iterdir())
         key, size_there = (memory.key, memory.size) if memory is not None else (None, 0)

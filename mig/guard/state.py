@@ -33,6 +33,7 @@ from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.errors import BadInput
 from mig.guard.quorum import Claims, Promise
 from mig.homefs.undo import files
+from mig.kernel import strictfs
 from mig.model import Mapped, NodeInfo
 from mig.records import record
 
@@ -106,7 +107,7 @@ def word(name: str) -> Promise:
 
 def tidy(age_s: float) -> None:
     """Remove promises that are no longer in force and are older than ``age_s`` seconds."""
-    for f in GUARDS.glob("*.word"):
+    for f in strictfs.glob(GUARDS, "*.word"):
         with contextlib.suppress(OSError, Damaged):  # it stays
             if time.time() - f.stat().st_mtime > age_s and not word(f.stem).binds:
                 f.unlink()
@@ -132,7 +133,7 @@ def note_taken(name: str, t: Taken) -> None:
 
 def is_taken(name: str) -> bool:
     """Return whether the takeover of the job is complete."""
-    return (job(name).directory / "taken").exists()
+    return strictfs.exists(job(name).directory / "taken")
 
 
 def taken(name: str) -> Taken:
@@ -181,7 +182,7 @@ def note_over(g: Guarded) -> None:
 
 def over() -> Iterator[Guarded]:
     """Yield the ended jobs whose guards have not been told yet."""
-    for f in sorted(GUARDS.glob("*.over")):
+    for f in sorted(strictfs.glob(GUARDS, "*.over")):
         with contextlib.suppress(FileNotFoundError, wire.WireError, TypeError):  # nobody knows whom to tell
             yield Guarded.from_map(wire.unpack(f.read_bytes()))
 

@@ -15,13 +15,13 @@ from mig.errors import MoveFailed
 from mig.guard import state
 from mig.guard.files.store import Replica
 from mig.homefs.undo.writer.generation import Generation
-from mig.kernel import pidfd
+from mig.kernel import pidfd, strictfs
 from mig.model import ProcessId
 
 
 def lacks(name: str) -> bool:
     """Whether a job that was taken over waits for a file that only its home has."""
-    return (state.tree(name).parent / marks.LACKING).exists()
+    return strictfs.exists(state.tree(name).parent / marks.LACKING)
 
 
 def deputy(name: str) -> ProcessId | None:
@@ -73,7 +73,7 @@ def take_over(name: str, groups: list[int], output: str = "") -> CheckpointDir:
 
 def _over(name: str, kept: CheckpointDir, here: CheckpointDir, groups: list[int], output: str) -> CheckpointDir:
     store = Replica(kept.directory / "files")
-    whole = [n for n in kept.numbers() if n == store.mark or (store.directory / str(n)).exists()]
+    whole = [n for n in kept.numbers() if n == store.mark or strictfs.exists(store.directory / str(n))]
     if not whole and not here.numbers():
         raise MoveFailed(f"the replica of job {name} is incomplete", reasons=["its files and its memory do not belong together"])
     tree = state.tree(name)

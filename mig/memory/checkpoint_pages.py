@@ -21,7 +21,7 @@ from pathlib import Path
 from mig import wire
 from mig.errors import MigError
 from mig.homefs.undo import files
-from mig.kernel import pidfd
+from mig.kernel import pidfd, strictfs
 from mig.memory.frames import PAGE
 from mig.memory.pager.compressed import punch
 from mig.memory.ranges import join, subtract
@@ -180,7 +180,7 @@ class Memory:
         """Delete the files and index entries of a process that no longer exists."""
         for key in [k for k in self._files if k[0] == pid]:
             os.close(self._files.pop(key))
-        for f in self.directory.glob(f"{pid}.*"):
+        for f in strictfs.glob(self.directory, f"{pid}.*"):
             f.unlink()
         self.ranges.pop(pid, None)
         self.prints.pop(pid, None)

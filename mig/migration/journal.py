@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import paths, wire
-from mig.kernel import pidfd
+from mig.kernel import pidfd, strictfs
 from mig.model import ProcessId
 from mig.records import record
 
@@ -87,7 +87,7 @@ class Journal:
     def conclude(self, name: str) -> None:
         """Record a final outcome, ignoring write errors: the outcome holds without its record, and a full disk must not block the move."""
         with contextlib.suppress(OSError):
-            if self.path.exists():
+            if strictfs.exists(self.path):
                 self.write(name)
 
     def forget(self) -> None:
@@ -131,7 +131,7 @@ def verdict(mid: str, directory: Path | None = None) -> str:
 def unfinished(directory: Path | None = None) -> list[str]:
     """Return the IDs of moves from this node whose journal has no final outcome."""
     out = []
-    for f in sorted((directory or paths.JOURNAL).glob("*.source")):
+    for f in sorted(strictfs.glob(directory or paths.JOURNAL, "*.source")):
         mid = f.name.removesuffix(".source")
         if not {ARRIVED, ROLLED_BACK} & set(Journal(mid, "source", directory).names()):
             out.append(mid)

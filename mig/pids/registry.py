@@ -21,7 +21,7 @@ from pathlib import Path
 from mig import paths
 from mig.checkpoints import disk
 from mig.errors import MigError
-from mig.kernel import pidfd, priority, procfs
+from mig.kernel import pidfd, priority, procfs, strictfs
 from mig.kernel.fullio import pwrite_all
 from mig.kernel.process_scan import IdleCache
 from mig.model import ProcessId
@@ -223,7 +223,7 @@ def _locked() -> Iterator[tuple[_Table, str]]:
     with open(paths.PIDS / "ranges.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
-            table = _without_dead(_load()) if _file().exists() else _checkpointed_pids()
+            table = _without_dead(_load()) if strictfs.exists(_file()) else _checkpointed_pids()
             yield table, _own_key()
             new = _file().with_suffix(".new")
             new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent, "living": table.living}))

@@ -21,7 +21,7 @@ from mig.guard import state as guard_state
 from mig.guard.client import SILENT, ask, clock
 from mig.guard.quorum import MARGIN_S, PERMIT_S
 from mig.guard.state import Guarded
-from mig.kernel import portable
+from mig.kernel import portable, strictfs
 from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.keeper_orders import End
@@ -213,7 +213,7 @@ class Guards:
         if g is None or g.home != peer.id or g.guard != self._me().id:
             raise ValueError(f"{peer.name} is not the home of this job")
         known = guard_state.job(g.job)
-        if known.directory.exists() and (there := known.directory / "about").exists() and not self._is_home(g.job, peer):
+        if strictfs.exists(known.directory) and strictfs.exists(there := known.directory / "about") and not self._is_home(g.job, peer):
             raise ValueError(f"{there} is of another home")
         if reasons := self._refusals(nodes.WouldGuard(pid=about.pid, uid=about.uid, gid=about.gid), peer):
             raise ValueError("; ".join(reasons))

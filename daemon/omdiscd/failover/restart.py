@@ -20,7 +20,7 @@ from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
-from mig.kernel import libc, pidfd, portable, priority
+from mig.kernel import libc, pidfd, portable, priority, strictfs
 from mig.model import ProcessId
 from mig.tasks import Tasks
 from omdiscd.events import Events
@@ -46,7 +46,7 @@ async def after_reboot(events: Events) -> None:
     await asyncio.sleep(SETTLED_S)
     for kept in disk.everything():
         with contextlib.suppress(Damaged):
-            if kept.start.exists() and kept.about().boot != pidfd.boot_id():
+            if strictfs.exists(kept.start) and kept.about().boot != pidfd.boot_id():
                 await _remove_if_never_saved(kept)
     await asyncio.gather(*(start(kept, about, events) for kept, about in _interrupted_jobs()))
 
@@ -57,7 +57,7 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
     try:
         if kept.numbers() and _restarts_by_itself(about := kept.about()):
             await start(kept, about, events)
-        elif kept.start.exists():
+        elif strictfs.exists(kept.start):
             await _remove_if_never_saved(kept)
     except Damaged as e:
         log.warning("%s", e)
@@ -145,7 +145,7 @@ async def _wait_for_permission(kept: CheckpointDir, about: About, events: Events
                 return False
             waiting[kept.name] = "; ".join([*why.reasons, why.hint])
             await asyncio.sleep(SETTLED_S)
-            if not kept.directory.exists():
+            if not strictfs.exists(kept.directory):
                 return False  # the checkpoint was recovered or dropped by hand
     finally:
         waiting.pop(kept.name, None)

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from mig import paths
-from mig.kernel import pidfd, procfs
+from mig.kernel import pidfd, procfs, strictfs
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def choose(configured: int, addr: str) -> int:
         before = int(file.read_text())
     except (FileNotFoundError, ValueError):
         before = node
-    if configured and node != before and any(s for d in (paths.AGENTS, paths.KEEPERS) for s in d.glob("*.sock")):
+    if configured and node != before and any(s for d in (paths.AGENTS, paths.KEEPERS) for s in strictfs.glob(d, "*.sock")):
         log.warning("id = %d takes effect when omdiscd starts without guests here or away; until then the id is %d", node, before)
         return before
     if why := _write(file, f"{node}\n"):

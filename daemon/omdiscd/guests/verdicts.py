@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from mig import paths
 from mig.guard.client import SILENT, ask
+from mig.kernel import strictfs
 from mig.messages.nodes import AskSettled, Settled
 from mig.migration.journal import DAMAGED, PREPARED, Journal, keeper_lives
 from mig.model import NodeInfo
@@ -42,7 +43,7 @@ class Verdicts:
         """Scan the journals, and return the abandoned moves to ask about, by source node id (0 if unknown)."""
         before, self._scans = self._scans, {}
         found: dict[int, list[str]] = {}
-        for f in paths.JOURNAL.glob("[!.]*.*"):
+        for f in strictfs.glob(paths.JOURNAL, "[!.]*.*"):
             records = {r.name: r.data for r in Journal(f.stem, f.suffix[1:]).read()}
             orphaned = f.suffix == ".destination" and PREPARED in records and not keeper_lives(records[PREPARED])
             if records and not orphaned and DAMAGED not in records:

@@ -10,6 +10,7 @@ import re
 
 from mig import paths
 from mig.errors import BadInput
+from mig.kernel import strictfs
 from omdiscd.events import Events
 from omdiscd.moves.evict import QUEUE, Evictor
 from omdiscd.owner.blocks import Blocks
@@ -26,7 +27,7 @@ class QueueBlocks:
 
     def names(self) -> list[str]:
         """Return the names of all blocks."""
-        return sorted(f.name for f in self._directory.glob("*"))
+        return sorted(f.name for f in strictfs.glob(self._directory, "*"))
 
     def add(self, name: str, *, fast: bool) -> None:
         """Block the node for ``name``, and start to evict its guests. Raises :class:`BadInput` for an invalid name."""

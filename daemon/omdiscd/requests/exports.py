@@ -26,7 +26,7 @@ from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.export import archive, checks, confine, sealed
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
 from mig.inspect import rights
-from mig.kernel import libc, pidfd, procfs
+from mig.kernel import libc, pidfd, procfs, strictfs
 from mig.messages import control as c
 from mig.model import ProcessId
 from mig.os_errors import failure
@@ -114,7 +114,7 @@ class ExportOperations:
         m, known = call.read(c.Import), _keys()
         if not self._has_imported:
             self._has_imported = True
-            for stale in disk.DIRECTORY.parent.glob(f"{_INCOMING}*"):  # an earlier omdiscd was killed during an import
+            for stale in strictfs.glob(disk.DIRECTORY.parent, f"{_INCOMING}*"):  # an earlier omdiscd was killed during an import
                 shutil.rmtree(stale, ignore_errors=True)
         with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as source, _incoming() as fresh:
             try:
@@ -125,7 +125,7 @@ class ExportOperations:
             who = ProcessId(about.pid, about.start, about.boot)
             kept = CheckpointDir.of(who)
             async with self._checkpoints.results.busy(kept.name):
-                if kept.directory.exists() and not _is_replaced_by(kept.about(), about):
+                if strictfs.exists(kept.directory) and not _is_replaced_by(kept.about(), about):
                     raise CannotMove(f"this node has another job named {kept.name}; nothing was started")
                 await asyncio.to_thread(kept.forget)  # left by an earlier attempt, or by a crash of this node
                 fresh.directory.rename(kept.directory)

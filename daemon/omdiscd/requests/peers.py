@@ -16,7 +16,7 @@ from mig import timeouts, wire
 from mig.config import Config
 from mig.cpu import compatibility
 from mig.errors import BadInput, MigError
-from mig.kernel import procfs
+from mig.kernel import procfs, strictfs
 from mig.messages import nodes
 from mig.messages.message import Message, read
 from mig.messages.migration import Failed, KeepersRequest, Prepare, Refused
@@ -240,7 +240,7 @@ class PeerServer:
                 journal.Journal(mid, "destination").forget()
                 return nodes.Forgotten(mid=mid)
             case nodes.AskSettled(mids=mids):
-                return nodes.Settled(mids=[mid for mid in mids if not journal.Journal(str(mid), "source").path.exists()])
+                return nodes.Settled(mids=[mid for mid in mids if not strictfs.exists(journal.Journal(str(mid), "source").path)])
             case nodes.AskInfo(who=who):
                 info, k, mem = self.live(but=who)
                 info = self.as_seen_by(who, info)

@@ -39,7 +39,7 @@ from mig.criu import images
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard.state import Guarded
 from mig.homefs.locks.killed_cell import describe_freed_locks
-from mig.kernel import clocks
+from mig.kernel import clocks, strictfs
 from mig.messages import departure, home, orders
 from mig.messages import file_server as f
 from mig.model import SaveResult
@@ -158,7 +158,7 @@ class Checkpoints:
         if not self._opened:
             self.kept.open(self._about())
             self._opened = True
-        elif not self.kept.undo.exists():
+        elif not strictfs.exists(self.kept.undo):
             await self._recreate()
         elif not self.number:
             self.kept.note(self._about())  # by now the process has executed its own program

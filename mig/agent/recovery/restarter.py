@@ -21,6 +21,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
 from mig.homefs.locks.killed_cell import describe_freed_locks
+from mig.kernel import strictfs
 from mig.messages import file_server as f
 from mig.messages import home
 
@@ -55,7 +56,7 @@ class Restarter:
     async def restart(self, kept: CheckpointDir, guarded: Guarded | None, start: State | None) -> RestartPoint:
         """Restart from one of ``kept``, or else from the guard's replica or the job's ``start``. Only :class:`CannotMove` is final."""
         number, img, state = await self._find_last_good(kept, guarded, start)
-        if not kept.undo.exists():
+        if not strictfs.exists(kept.undo):
             raise CannotMove(f"{kept.undo}, the undo log of its files, is missing")
         if self._guest.life.is_stored and self._resources.files.has_exited and self._starts.get(number):
             self._starts[number] -= 1  # it has brought no host down
@@ -100,7 +101,7 @@ class Restarter:
         if number:
             kept.drop(n for n in kept.numbers() if n > number)  # else pruning would keep the damaged ones in place of this one
             return number, kept.images(number), kept.state(number)
-        if start is not None and kept.start.exists():
+        if start is not None and strictfs.exists(kept.start):
             kept.clear()
             return job_start.NUMBER, kept.start, start
         if guarded is not None:

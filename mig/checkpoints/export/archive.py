@@ -20,6 +20,7 @@ from mig.checkpoints.export.sealed import CHUNK, damaged
 from mig.checkpoints.files import COPIES
 from mig.checkpoints.files.entry import Entry
 from mig.homefs.undo.writer.generation import Generation
+from mig.kernel import strictfs
 from mig.kernel.fullio import pread_all, pwrite_all
 from mig.migration import workdir
 
@@ -30,7 +31,7 @@ _NAME = re.compile(rf"\d+/(state|sums|(img|memory)/\w[\w.-]*)|{COPIES}/[0-9a-f]+
 def pack(kept: CheckpointDir, number: int) -> Records:
     """Yield the records of the checkpoint ``number``. Blocks; raises ``OSError``, also if a running job drops the checkpoint."""
     copies = {kept.directory / COPIES / Entry.from_map(m).digest.hex() for m in kept.state(number).files or ()}
-    files = sorted(f for f in (*(kept.directory / str(number)).rglob("*"), *copies) if f.is_file())
+    files = sorted([*strictfs.files_below(kept.directory / str(number)), *filter(strictfs.is_file, copies)])
     pieces = {f: list(_pieces(f)) for f in files if _NAME.fullmatch(str(f.relative_to(kept.directory)))}
     yield {"about": dataclasses.asdict(kept.about()), "number": number, "bytes": sum(n for found in pieces.values() for _, n in found)}
     for path, found in pieces.items():

@@ -21,7 +21,7 @@ import msgpack
 
 from mig.checkpoints.files.entry import Entry
 from mig.homefs.undo import files
-from mig.kernel import syscalls
+from mig.kernel import strictfs, syscalls
 from mig.kernel.fullio import pwrite_all
 
 log = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ def _vouches(record: Any) -> bool:
 
 
 def _numbers(directory: Path) -> list[int]:
-    return sorted(int(f.name) for f in directory.glob("*") if f.name.isdigit())
+    return sorted(int(f.name) for f in strictfs.glob(directory, "*") if f.name.isdigit())
 
 
 def _records(data: bytes) -> list[Any]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import xxhash
 
 from mig.checkpoints.files.entry import SMALL, Entry, chunks, digest
+from mig.kernel import strictfs
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ class Copies:
 
     def has(self, e: Entry) -> bool:
         """Return whether a copy of the file ``e`` exists; :meth:`checked` tells whether it is intact."""
-        return e.whole and (self.directory / e.digest.hex()).exists()
+        return e.whole and strictfs.exists(self.directory / e.digest.hex())
 
     def checked(self, e: Entry) -> Path | None:
         """Return the path of the copy of ``e`` if it exists and has the right digest."""
@@ -44,14 +45,14 @@ class Copies:
                 for data in chunks(fd, size):
                     h.update(data)
                     to.write(data)
-            if not (copy := self.directory / h.hexdigest()).exists():  # which may be on the disk already, unlike this one
+            if not strictfs.exists(copy := self.directory / h.hexdigest()):  # which may be on the disk already, unlike this one
                 fresh.rename(copy)
             return h.digest()
         except OSError as e:  # the checkpoint is good without it: a restart that needs the copy stops and names the file
             log.warning("no copy of a file is kept in %s: %s", self.directory, e)
             return b""
         finally:
-            if fresh.exists():
+            if strictfs.exists(fresh):
                 fresh.unlink()
 
     def sync(self, entries: Collection[Entry]) -> None:
@@ -67,6 +68,6 @@ class Copies:
     def keep_only(self, entries: Collection[Entry]) -> None:
         """Remove all copies except those of ``entries``."""
         needed = {e.digest.hex() for e in entries}
-        for copy in self.directory.glob("*"):
+        for copy in strictfs.glob(self.directory, "*"):
             if copy.name not in needed:
                 copy.unlink(missing_ok=True)

@@ -20,7 +20,7 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.homefs.undo.writer.generation import directory_of, numbers_in
-from mig.kernel import pidfd
+from mig.kernel import pidfd, strictfs
 
 
 def left_to_others(kept: disk.CheckpointDir, number: int, manifest: Sequence[Entry]) -> set[bytes]:
@@ -60,7 +60,7 @@ def note_restored(kept: disk.CheckpointDir, manifest: Sequence[Entry]) -> None:
 
 def restored(kept: disk.CheckpointDir) -> set[bytes]:
     """Return the paths that the user's recoveries have restored since the boot.  One that is missing again was deleted on purpose."""
-    return {path for job in _restored_by(kept).parent.glob("*.paths") for path in job.read_bytes().split(b"\0")}
+    return {path for job in strictfs.glob(_restored_by(kept).parent, "*.paths") for path in job.read_bytes().split(b"\0")}
 
 
 def _restored_by(kept: disk.CheckpointDir) -> Path:

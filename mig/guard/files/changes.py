@@ -21,7 +21,7 @@ from mig.guard.files.attributes import Attributes
 from mig.guard.files.contents import digest
 from mig.guard.files.scan import stat_file
 from mig.guard.files.table import Entry, Table
-from mig.kernel import libc
+from mig.kernel import libc, strictfs
 
 _BLANK = BLANK.encode()
 
@@ -199,7 +199,7 @@ def changes(tree: str, table: Table, laid: Layout) -> Changes:
             filled = Path(tree).with_name(MORE) / FILLED.format(inode=number, born=laid.births.get(number))
             if (content := table.contents.get(e.key)) is not None and content.digests and content[:2] == (e.size, e.mtime):
                 out.checksums[number] = digest(content.digests)
-            elif filled.exists() and any(checksum := filled.read_bytes()):  # it is not synced
+            elif strictfs.exists(filled) and any(checksum := filled.read_bytes()):  # it is not synced
                 out.checksums[number] = checksum
     return out
 

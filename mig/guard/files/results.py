@@ -20,7 +20,7 @@ from mig.guard.files.store import Replica
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
 from mig.guard.files.touched import Touches
 from mig.homefs.undo import files
-from mig.kernel import syscalls
+from mig.kernel import strictfs, syscalls
 from mig.kernel.fullio import pread_all
 from mig.messages import replicas
 from mig.messages.message import read
@@ -84,7 +84,7 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Outc
     """
     told = replicas.Results.from_map(wire.recv(conn))
     packed_changes = wire.recv_exact(conn, _within(told.size))
-    if (whole := Path(kept, _WHOLE)).exists():  # the guard has missed the acknowledgement
+    if strictfs.exists(whole := Path(kept, _WHOLE)):  # the guard has missed the acknowledgement
         wire.send(conn, **replicas.Arrived(bytes=0).to_map())
         return Outcome(**wire.unpack(whole.read_bytes()))
     changed = Changes.unpack(packed_changes)

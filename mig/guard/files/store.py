@@ -33,7 +33,7 @@ from mig.guard.files import build_tree, contents, local_copies
 from mig.guard.files.changes import Layout
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.homefs.undo import files
-from mig.kernel import libc, syscalls
+from mig.kernel import libc, strictfs, syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.kernel.timestamps import settle_ns
 from mig.messages import replicas
@@ -69,7 +69,7 @@ class Replica:
         The tree is then on disk but not committed (:meth:`commit`); an earlier uncommitted one is dropped.  ``most`` limits the total
         size of the files in bytes.  Also raises ``EOFError``; after an error ``conn`` is unusable.
         """
-        if not (self.directory / "contents").exists():
+        if not strictfs.exists(self.directory / "contents"):
             self.table = Table()  # they have been laid out
             (self.directory / "laid").unlink(missing_ok=True)
             (self.directory / "contents").mkdir(mode=0o700, parents=True)
@@ -101,7 +101,7 @@ class Replica:
         """Commit the tree of the checkpoint ``number`` and drop all others.  Idempotent: call it again after a crash."""
         self._drop_others(number)
         new = self.directory / str(number)
-        if new.exists():
+        if strictfs.exists(new):
             if self.mark != number:
                 self._apply(new, Table.unpack((new / "table").read_bytes()))
             self._clean()
@@ -137,14 +137,14 @@ class Replica:
 
         That tree then has the only copy of the files, and the job changes them.
         """
-        if not tree.exists():
+        if not strictfs.exists(tree):
             fresh = tree.with_name(f"{tree.name}.new")
             build_tree.build(self.table, lambda key: str(self.directory / "contents" / _name(key)), fresh)
             write_out(self.directory)
             os.rename(fresh, tree)
             files.sync(str(tree.parent))
         shutil.rmtree(self.directory / "contents", ignore_errors=True)
-        if not (self.directory / "laid").exists():
+        if not strictfs.exists(self.directory / "laid"):
             found = [(os.lstat(path), libc.birth_time(path)) for path in (os.fsencode(tree) + path for path in self.table.paths())]
             columns = zip(*((st.st_ino, born, st.st_ctime_ns) for st, born in found), strict=True)
             when = time.time_ns()

@@ -25,6 +25,7 @@ from mig.errors import CannotMove, MigError
 from mig.homefs.undo.rollback import from_replica
 from mig.homefs.undo.writer.generation import numbers_in
 from mig.homefs.undo.writer.replica import COMPLETE, OWNER
+from mig.kernel import strictfs
 from omtools import mosctl_export, output
 from omtools.mosctl_export import READY, RESUMED, UNFINISHED
 
@@ -60,7 +61,7 @@ class RunDirectory:
         """Copy the checkpoint ``number`` of the running ``job`` here, and remove the older ones. Raises :class:`MigError`, ``OSError``."""
         mosctl_export.export_running(f"{job}/{number}", self._file(number))
         for prefix in (COMPLETE, _PERIODIC):
-            for file in self.path.glob(f"{prefix}*"):
+            for file in strictfs.glob(self.path, f"{prefix}*"):
                 if (n := file.name.removeprefix(prefix)).isdigit() and int(n) < number:
                     file.unlink(missing_ok=True)
             mosctl_export.sync(self.path)
@@ -73,7 +74,7 @@ class RunDirectory:
         """Remove the directory, because the run has ended in order or was recovered."""
         with contextlib.suppress(FileNotFoundError):
             self.path.rename(self.path.with_name(_ENDED + self.path.name))
-        for ended in self.path.parent.glob(f"{_ENDED}{_RUN}*"):
+        for ended in strictfs.glob(self.path.parent, f"{_ENDED}{_RUN}*"):
             shutil.rmtree(ended, ignore_errors=True)  # on NFS, files stay until the job's file server has closed them
 
     @property
@@ -92,7 +93,7 @@ class RunDirectory:
         _set_owner(directory, "")
         from_replica.wait_for_lease(str(self.path))
         marks = from_replica.complete_marks(str(self.path))
-        numbers = (file.name.removeprefix(_PERIODIC) for file in self.path.glob(f"{_PERIODIC}*"))
+        numbers = (file.name.removeprefix(_PERIODIC) for file in strictfs.glob(self.path, f"{_PERIODIC}*"))
         number = max((int(n) for n in numbers if n.isdigit()), default=0)
         last = self._file(number) if number else directory / RESUMED
         doubts = ""
@@ -128,7 +129,7 @@ def recover(directory: Path, *, force: bool = False) -> None:
         if not (directory / READY).exists():  # else the run was exported, or had not begun
             say(run.recover(force=force))
         run.remove()
-        for torn in directory.glob(f"{UNFINISHED}*"):
+        for torn in strictfs.glob(directory, f"{UNFINISHED}*"):
             torn.unlink(missing_ok=True)
 
 
@@ -148,7 +149,7 @@ def has_job(directory: Path) -> bool:
 
 
 def _runs(directory: Path) -> list[RunDirectory]:
-    return [RunDirectory(path) for path in directory.glob(f"{_RUN}{'[0-9a-f]' * 16}")]
+    return [RunDirectory(path) for path in strictfs.glob(directory, f"{_RUN}{'[0-9a-f]' * 16}")]
 
 
 @contextlib.contextmanager

@@ -20,6 +20,7 @@ from mig.homefs.undo.rollback.restore import Result, read_history, undo
 from mig.homefs.undo.rollback.rights import ROOT
 from mig.homefs.undo.writer.generation import directory_of, numbers_in, read_seen
 from mig.homefs.undo.writer.replica import COMPLETE, LEASE, LEASE_AT, LEASE_NS, WRITE_BACK_NS
+from mig.kernel import strictfs
 from mig.kernel.fullio import pwrite_all
 
 _OWN_RIGHTS = ROOT
@@ -80,7 +81,7 @@ def _damage(directory: str, to: int, numbers: list[int]) -> str:
         path = directory_of(directory, number)
         try:
             list(r.read(Path(path, "log").read_bytes()))
-            if not all(Path(path, name).exists() for name in ("data", "seen", "sums")):
+            if not all(strictfs.exists(Path(path, name)) for name in ("data", "seen", "sums")):
                 return f"{path} is incomplete"
         except (r.Damaged, FileNotFoundError) as e:
             return str(e)

@@ -12,7 +12,7 @@ from pathlib import Path
 from struct import Struct
 
 from mig.homefs.undo import records as r
-from mig.kernel import openers, syscalls
+from mig.kernel import openers, strictfs, syscalls
 from mig.os_errors import suppress_unless_shortage
 
 MOST = 20_000
@@ -92,7 +92,7 @@ def _has_journal(device: int) -> bool:
 def with_tail(directory: str) -> bytes:
     """Return the log in ``directory``, completed from its tail."""
     log, pieces = bytearray(Path(directory, "log").read_bytes()), dict[tuple[int, int], bytes]()
-    for file in Path(directory).glob(f"{_PREFIX}*"):
+    for file in strictfs.glob(Path(directory), f"{_PREFIX}*"):
         with suppress_unless_shortage():  # nothing was written there yet
             piece = os.getxattr(file, _NAME)
             pieces[_AT.unpack_from(piece)] = piece[_AT.size :]
