@@ -57,4 +57,4 @@ def copy_file_range(source: int, target: int, count: int, source_offset: int | N
 
 def pwrite(fd: int, data: bytes, offset: int, flags: int) -> int:
     """Write with the ``RWF_*`` flags of pwritev2(2), and return the number of bytes written."""
-    return _call(_NR_PWRITEV2, fd, _Iovec(ctypes.cast(data, c_void_p), len(data)), 1, offset, 0, flags)
+    return _call(_NR_PWRITEV2, fd, _Iovec(ctypes.cast(ctypes.c_char_p(data), c_void_p), len(data)), 1, offset, 0, flags)

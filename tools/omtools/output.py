@@ -25,6 +25,11 @@ _NEWER_OPTIONS = ("--for",)
 """Options that begin like an older one of the same command. Scripts may abbreviate the older one."""
 
 
+class _NoColors:
+    def __getattr__(self, name: str) -> str:
+        return ""
+
+
 def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.ArgumentParser:
     """Create an argument parser with --version, and with the exit codes ``status`` at the end of its help. Wrong usage exits with 2."""
     import argparse
@@ -36,6 +41,12 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
             """Pass the width explicitly, because argparse would import shutil to find it."""
             super().__init__(prog, width=(int(os.environ.get("COLUMNS") or 0) or _terminal_width() or 80) - 2)
 
+        if sys.version_info < (3, 15):
+
+            def _set_color(self, color: bool) -> None:
+                """Use no colors. argparse would import its themes for every command, which takes a sixth of the start-up time."""
+                self._theme, self._decolor = _NoColors(), str
+
         def _fill_text(self, text: str, width: int, indent: str) -> str:
             """Keep the line breaks in ``text``, and wrap only the lines that are too long."""
             import textwrap
@@ -44,6 +55,9 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
             return "\n".join(indent + part for line in lines for part in line)
 
     class Parser(argparse.ArgumentParser):
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**{"formatter_class": Formatter, **options})  # for the verbs' parsers too
+
         def error(self, message: str) -> NoReturn:
             super().error(escaping.shown(_shorter(message)))
 
@@ -52,7 +66,7 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
             found = super()._get_option_tuples(option_string)
             return [match for match in found if match[1] not in _NEWER_OPTIONS] or found
 
-    p = Parser(prog=prog, description=description, epilog=status, formatter_class=Formatter)
+    p = Parser(prog=prog, description=description, epilog=status)
     p.add_argument("--version", action="version", version=f"{prog} {__version__}")
     return p
 
