@@ -49,10 +49,10 @@ def pidfd_send_signal(pidfd: int, sig: int) -> None:
     _call(_NR_PIDFD_SEND_SIGNAL, pidfd, _c_int(sig))
 
 
-def copy_file_range(source: int, target: int, count: int, source_offset: int | None = None, target_offset: int | None = None) -> int:
+def copy_file_range(src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None) -> int:
     """Copy up to ``count`` bytes and return their number. Without an offset, the descriptor's position is used and advanced."""
-    source_at, target_at = (None if offset is None else byref(c_int64(offset)) for offset in (source_offset, target_offset))
-    return _call(_NR_COPY_FILE_RANGE, source, source_at, target, target_at, count)
+    src_at, dst_at = (None if offset is None else byref(c_int64(offset)) for offset in (offset_src, offset_dst))
+    return _call(_NR_COPY_FILE_RANGE, src, src_at, dst, dst_at, count)
 
 
 def pwrite(fd: int, data: bytes, offset: int, flags: int) -> int:

@@ -34,6 +34,13 @@ SEARCH_WARNING = "it has searched the processes on n2"
 LOSS = "was interrupted and returned 4 of 8 bytes"
 SOURCES = ("mig", "daemon", "tools")
 INSTALLED = "/var/tmp/installed"
+BACKFILL = """
+import fcntl, signal
+for name, value in dict(globals()).items():
+    if name.startswith(("MFD_", "F_", "memfd_", "pidfd_", "copy_")):
+        vars(fcntl if name.startswith("F_") else signal if name.endswith("signal") else os).setdefault(name, value)
+"""
+"""Gives the old version the calls that conda's Python lacks. tests/cluster/test_package.py upgrades from the system's Python."""
 
 
 def environment(prefix):
@@ -46,6 +53,7 @@ def release(tmp_path_factory):
     prefix = tmp_path_factory.mktemp("release")
     archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *SOURCES], check=True, stdout=subprocess.PIPE).stdout
     subprocess.run(["tar", "-C", prefix, "-x"], input=archive, check=True)
+    (prefix / "tools/sitecustomize.py").write_text((ROOT / "mig/kernel/portable.py").read_text() + BACKFILL)
     shutil.copytree(paths.libexec(), prefix / "libexec", symlinks=True)
     build = "from mig import paths; from omtools.setup import helpers; helpers.build(paths.libexec())"
     subprocess.run([sys.executable, "-c", build], env=os.environ | environment(prefix), cwd=prefix, check=True)
