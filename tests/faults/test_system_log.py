@@ -79,7 +79,8 @@ def test_it_is_recovered_without_its_unit_and_prints_to_a_file(own_lab: Callable
 
 
 def test_a_step_of_a_script_moves_although_they_share_the_journal(own_lab: Callable[..., LabUnderTest]) -> None:
-    service = Service(own_lab, f"{JOB}; status=$?; echo script; exit $status")
+    """It keeps its connection for syslog: one that a guest opens after its return keeps it at home."""
+    service = Service(own_lab, f"{JOB} once; status=$?; echo script; exit $status")
     for to in ("n2", "home", "n2"):
         service.run("migrate", str(service.job), to)
         service.goes_on(3)

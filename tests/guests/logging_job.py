@@ -1,4 +1,7 @@
-"""Log 0, 1, 2 … to standard output and by syslog(3), until a file appears.  logging_job.py FILE"""
+"""Log 0, 1, 2 … to standard output and by syslog(3), until a file appears.  logging_job.py FILE [once]
+
+It connects anew every 40 lines, unless ``once`` is given.
+"""
 
 import os
 import sys
@@ -7,7 +10,7 @@ import time
 
 number = 0
 while not os.path.exists(sys.argv[1]):
-    if number % 40 == 0:
+    if number == 0 or (number % 40 == 0 and not sys.argv[2:]):
         syslog.closelog()
         syslog.openlog("logged")
     print(number, flush=True)
