@@ -89,7 +89,7 @@ def _inspect(
     externals += _services(scene, known, len(externals))
     free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < FIRST_REMOTE_ID)]) + 1
     externals += outer_terminals(scene, outer, known, free_id)
-    shared = _shared_files(scene, found.outside)
+    shared = _shared_files(scene, found.outside, has_view=found.sandbox is not None and bool(found.sandbox.view))
     st = procfs.stat(pid)
     root = scene.root
     each = [rights.of(p, s) for p, s in seen.items()]
@@ -368,10 +368,13 @@ def _is_same(first: SharedFile, other: SharedFile) -> bool:
         return not os.path.lexists(f"/proc/{other.pid}/fd/{other.fd}")  # closed meanwhile, so there is nothing to carry
 
 
-def _shared_files(scene: TreeSnapshot, outside: Collection[tuple[int, int]]) -> list[SharedFile]:
-    return [
-        SharedFile(m.pid, f.fd, f.dev, f.ino, f.flags, f.pos)
-        for m in scene.members
-        for f in m.files
-        if (has_shared_state(f) and (m.pid, f.fd) in scene.same) or (m.pid, f.fd) in outside
-    ]
+def _shared_files(scene: TreeSnapshot, outside: Collection[tuple[int, int]], *, has_view: bool) -> list[SharedFile]:
+    """Return the descriptors whose descriptions stay at home.
+
+    With a view, CRIU dumps those as external by mount and inode. That includes a second description, as Slurm opens for standard error.
+    """
+    files = [(m.pid, f) for m in scene.members for f in m.files]
+    shared = {(pid, f.fd) for pid, f in files if (has_shared_state(f) and (pid, f.fd) in scene.same) or (pid, f.fd) in outside}
+    alike = {(f.mnt_id, f.ino, f.flags) for pid, f in files if has_view and (pid, f.fd) in shared}
+    shared |= {(pid, f.fd) for pid, f in files if (f.mnt_id, f.ino, f.flags) in alike}
+    return [SharedFile(pid, f.fd, f.dev, f.ino, f.flags, f.pos) for pid, f in files if (pid, f.fd) in shared]
