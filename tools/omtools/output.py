@@ -56,7 +56,7 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
 
     class Parser(argparse.ArgumentParser):
         def __init__(self, **options: Any) -> None:
-            super().__init__(**{"formatter_class": Formatter, **options})  # for the verbs' parsers too
+            super().__init__(**{"formatter_class": Formatter, "suggest_on_error": False, **options})  # for the verbs' parsers too
 
         def error(self, message: str) -> NoReturn:
             super().error(escaping.shown(_shorter(message)))

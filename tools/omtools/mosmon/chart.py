@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os.path
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum
@@ -94,7 +93,9 @@ def labels(names: Sequence[str]) -> list[str]:
     """Shorten node names to bar labels by removing their common prefix, provided that no label becomes empty."""
     if len(names) < 2:
         return list(names)
-    prefix = os.path.commonprefix(list(names))  # noqa: RUF071  # of characters: these are no paths
+    prefix = names[0]
+    while not all(n.startswith(prefix) for n in names):
+        prefix = prefix[:-1]
     if any(n == prefix for n in names):
         return list(names)
     while prefix and prefix[-1].isdigit():
