@@ -14,8 +14,6 @@ _IMPORTS = re.compile(rb"sched_getcpu\0|\0getcpu\0|__rseq_offset\0|__rseq_abi\0"
 _NAME, _VDSO_NAME = re.compile(rb"sched_getcpu\0"), re.compile(rb"__vdso_getcpu\0")
 _OFFERS_VDSO = re.compile(rb"__vdso_clock_getres\0|/vdso_support\.cc\0|11VDSOSupport")
 """Marks of a static C library and of Abseil, which look up the vDSO's getcpu whether or not anything calls it."""
-_CPYTHON_MIMALLOC, _MIMALLOC_CALLS = re.compile(rb"mimalloc_debug\0"), 2
-"""A mark of Python 3.13 and later, and the most calls that its allocator has, inlined copies included. They ask only for the NUMA node."""
 _INSTRUCTIONS = [
     re.compile(pattern, re.DOTALL)
     for pattern in (
@@ -39,8 +37,6 @@ def is_used_by(image: Image) -> bool:
     if image.contains(_NAME) or any(image.contains(pattern, in_code=True) for pattern in _INSTRUCTIONS):
         return True
     calls = _count_syscall_calls(image)
-    if calls and image.contains(_CPYTHON_MIMALLOC):
-        calls = max(0, calls - _MIMALLOC_CALLS)
     if not calls and not image.contains(_VDSO_NAME):
         return False
     return calls > (not image.is_static) or not image.contains(_OFFERS_VDSO)  # one is Abseil's fallback for the vDSO

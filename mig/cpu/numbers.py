@@ -19,6 +19,7 @@ ALL_CPUS = "MOSRUN_ALL_CPUS"
 
 _HARMLESS = re.compile(
     r"(libc|ld|libuv|libnode|libnuma|libhwloc)[.-].*|node"  # they only offer the call
+    r"|python[\d.]*t?|libpython3\..*"  # the bundled mimalloc asks only for the NUMA node
     r"|(libgpr|libgrpc|cygrpc|_?duckdb|libduckdb|libabsl_|libjvm|libxgboost).*"  # they check the number, take its remainder, or print it
 )
 _JEMALLOC, _PER_CPU_ARENAS = re.compile(r"(libjemalloc|libarrow|_?polars).*"), b"percpu_arena:"

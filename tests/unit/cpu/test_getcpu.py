@@ -6,7 +6,6 @@ import errno
 import re
 import struct
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -71,11 +70,6 @@ def test_the_same_number_for_another_function_and_a_timer_do_not_count(tmp_path:
     source = b"int main() { unsigned aux; malloc(309); syscall(39); return __builtin_ia32_rdtscp(&aux); }"
     subprocess.run(["gcc", "-w", "-std=gnu89", "-fno-builtin", options, "-o", tmp_path / "program", "-xc", "-"], input=source, check=True)
     assert not asks(tmp_path / "program")
-
-
-def test_the_allocator_of_python_does_not_count() -> None:
-    files = {line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines() if "/libpython3" in line}
-    assert not any(asks(Path(file)) for file in (sys.executable, *files))
 
 
 @pytest.mark.parametrize(("candidates", "found"), [(256, False), (1 << 20, True)])
