@@ -35,7 +35,7 @@ def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
     if origin is not None:
         s = link.Signal(sig, link.SI_QUEUE, origin.pid, origin.uid, origin.value or 0, link.RELAYED_KILL if origin.value is None else 0)
         with contextlib.suppress(BlockingIOError):  # its user has too many queued signals, which does not stop kill(2)
-            pidfd.send_info(deputy, sig, pending_signals.pack(s))
+            portable.pidfd_send_signal(deputy, sig, pending_signals.pack(s))
             return
     portable.pidfd_send_signal(deputy, sig)
 

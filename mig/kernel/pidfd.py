@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 from mig.kernel import libc, portable, procfs
-from mig.kernel.libc import oserror
 from mig.model import ProcessId
-
-_NR_PIDFD_SEND_SIGNAL = 424
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @functools.cache
@@ -44,12 +39,6 @@ def open_process(who: ProcessId) -> int:
         os.close(fd)
         raise ProcessLookupError(3, f"process {who.pid} is not the one that was meant")
     return fd
-
-
-def send_info(fd: int, sig: int, info: bytes) -> None:
-    """pidfd_send_signal(2) with a ``siginfo_t``, which Python's lacks. Raises ``OSError``."""
-    if _libc.syscall(_NR_PIDFD_SEND_SIGNAL, fd, int(sig), info, 0) < 0:
-        oserror("pidfd_send_signal")
 
 
 @contextlib.contextmanager

@@ -44,9 +44,9 @@ def pidfd_open(pid: int, flags: int = 0) -> int:
     return _call(_NR_PIDFD_OPEN, _c_int(pid), flags)
 
 
-def pidfd_send_signal(pidfd: int, sig: int) -> None:
-    """Send ``sig`` to the process of ``pidfd``."""
-    _call(_NR_PIDFD_SEND_SIGNAL, pidfd, _c_int(sig))
+def pidfd_send_signal(pidfd: int, sig: int, info: bytes | None = None) -> None:
+    """Send ``sig`` to the process of ``pidfd``, optionally with a ``siginfo_t``."""
+    _call(_NR_PIDFD_SEND_SIGNAL, pidfd, _c_int(sig), info)
 
 
 def copy_file_range(src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None) -> int:

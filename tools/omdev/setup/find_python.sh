@@ -8,5 +8,5 @@ probe="import os, sys; sys.exit(1) if sys.version_info < (${version%.*}, ${versi
 for python in "/usr/bin/python$version" "/usr/local/bin/python$version" "python$version" python3.15 python3; do
 	"$python" -c "$probe" 2>/dev/null && exit
 done
-echo "setup: Python $version or newer is needed, with its venv module; install it so that python$version or python3 runs it" >&2
+echo "setup: Python $version or newer is needed, with its venv module; install it so that python$version or python3 runs it (docs/install.md)" >&2
 exit 1

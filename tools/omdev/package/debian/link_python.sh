@@ -14,6 +14,6 @@ include-system-site-packages = false" >/usr/lib/mig/pyvenv.new
 		fi
 	done
 	echo "openmosix-userspace: this package needs python@VERSION@ in /usr/bin or /usr/local/bin (a symlink will do), for all users and" \
-		"with the modules ctypes and ssl. Install it, or build the package for this machine's Python: make deb PYTHON3=..." >&2
+		"with the modules ctypes and ssl. Nothing was changed. Install it, or build the package for this machine's Python: make deb PYTHON3=..." >&2
 	return 1
 }
