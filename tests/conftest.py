@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import fcntl
+import functools
 import gc
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import uuid
 from collections.abc import Generator
 from pathlib import Path
@@ -48,7 +51,19 @@ def reset_ignored_signals() -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler does not outlive an exec
 
 
+def own_temporary_directory(config: pytest.Config) -> None:
+    """Keep ``tmp_path`` out of ``/tmp/pytest-of-root``, which every other run makes private when it starts.
+
+    Tests open the directories above their ``tmp_path`` to the ordinary users that run their programs.
+    """
+    if config.option.basetemp is None:
+        config.option.basetemp = tempfile.mkdtemp(prefix="mig-pytest-")
+        config.add_cleanup(functools.partial(shutil.rmtree, config.option.basetemp, ignore_errors=True))
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    own_temporary_directory(config)
     gc.set_threshold(20_000)  # at the default of 700, parsing and state exploration spend much of their time in collections
     clone.compile_sources()
     own_session()

@@ -41,7 +41,8 @@ def litter() -> list[Path]:
     """What others have put into the machine's temporary directories, where tests make files of short names."""
     ours = Path(tempfile.gettempdir()).resolve()
     found = [p for directory in ("/tmp", "/var/tmp") for p in Path(directory).iterdir()]
-    return [p for p in found if not p.name.startswith(("pytest-of-", "mig-installed-", "mig-programs-")) and not ours.is_relative_to(p)]
+    of_tests = "pytest-of-", "mig-pytest-", "mig-installed-", "mig-programs-"
+    return [p for p in found if not p.name.startswith(of_tests) and not ours.is_relative_to(p)]
 
 
 class LabUnderTest:

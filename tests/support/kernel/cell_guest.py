@@ -34,14 +34,20 @@ def ids(terminal: int, children: list[int]) -> dict[str, object]:
 
 def child() -> int:
     """A child in a group of its own, with a child of its own."""
+    wait, ready = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.setpgid(0, 0)
         grandchild = os.fork()
+        os.close(wait)
+        os.close(ready)
         if grandchild == 0:
             threading.Event().wait()
         os.waitpid(grandchild, 0)
         os._exit(0)
+    os.close(ready)
+    os.read(wait, 1)  # end of file: both exist, and have closed the pipe
+    os.close(wait)
     return pid
 
 

@@ -103,7 +103,7 @@ class Home:
         self.group = Cgroup(cgroup.root() / f"mig-test-cell-{os.getpid()}-home")
         self.group.create()
         self.program = Path(shutil.copy(HERE / "cell_guest.py", work))
-        for d in (work, *work.parents[:2]):
+        for d in (work, work.parent):
             d.chmod(d.stat().st_mode | 0o055)  # pytest's directories are root's alone
         self.pid = 0
         self.orders = self.answers = -1
@@ -155,9 +155,7 @@ class Home:
 
     def _up(self) -> int:
         self.pid = int(read_answer(self.answers)["ready"])
-        self.group.add(self.pid)
-        for p in procfs.tree(self.pid):
-            self.group.add(p)
+        self.group.capture(lambda: procfs.tree(self.pid))
         return self.pid
 
     def ask(self, order: str) -> dict[str, Any]:

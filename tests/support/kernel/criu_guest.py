@@ -81,7 +81,7 @@ def guests(work: Path) -> Iterator[Start]:
     """Gives ``start(MODE)``, which returns a guest that is in place; nothing is left of them afterwards."""
     program = work / "criu_guest"
     subprocess.run(["gcc", "-O1", "-Wall", "-o", program, Path(__file__).with_name("criu_guest.c")], check=True)
-    for d in (work, *work.parents[:2]):
+    for d in (work, work.parent):
         d.chmod(d.stat().st_mode | 0o055)  # pytest's directories are root's alone, some guests run as another user
     begun: list[Guest] = []
 
