@@ -95,8 +95,9 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Groups(groups=groups):
             server.groups.update(groups)
             return f.GroupsKnown()
-        case f.Serve(guest=guest):
+        case f.Serve(guest=guest, leaving=leaving):
             server.guest = Guest.from_map(guest.to_map())
+            server.sharing.set_originals(leaving or ())
             return f.GuestKnown()
         case f.Share(pid=pid, fds=fds, leaving=leaving, has_exited=has_exited):
             if leaving:

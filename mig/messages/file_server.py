@@ -67,6 +67,8 @@ class Serve(Message, op="guest", by="the agent", answered=(GuestKnown,)):
     """Set the credentials with which the host's requests are served. Sent before the host mounts the file system."""
 
     guest: Identity
+    leaving: list[int] | None = None
+    """The processes that are leaving a cell at home, which do not count as other users of the guest's files."""
 
 
 @record(frozen=True, kw_only=True)

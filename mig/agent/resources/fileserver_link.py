@@ -148,10 +148,10 @@ class FileServerLink:
         await wire.asend(self.control, **question.to_map())
         return await wire.arecv(self.control)
 
-    async def serve(self, guest: Guest) -> None:
-        """Serve the host's requests with these credentials from now on."""
+    async def serve(self, guest: Guest, leaving: list[int] | None = None) -> None:
+        """Serve the host's requests with these credentials from now on. For ``leaving``, see :class:`f.Serve`."""
         self._guest = guest
-        await self.ask(f.Serve(guest=f.Identity.from_map(guest.to_map())), f.GuestKnown)
+        await self.ask(f.Serve(guest=f.Identity.from_map(guest.to_map()), leaving=leaving), f.GuestKnown)
 
     async def move(self, addr: str) -> None:
         """Make the server listen on home's new address. Raises as :meth:`ask` does."""

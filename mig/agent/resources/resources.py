@@ -301,7 +301,7 @@ class Resources:
                 await k.send(departure.Inherited(whole=True))
             case departure.Leaves(pids=pids):
                 if self._keepers.is_local(k):
-                    await self.files.serve(Guest.of(pids[0], pids))
+                    await self.files.serve(Guest.of(pids[0], pids), pids)
                 await k.send(departure.Leave())
             case departure.Unlock():
                 await self.files.ask(f.HandOver(), f.HandedOver)

@@ -231,6 +231,10 @@ class SharingTracker:
         """Serve another guest, whose deputy has this PID.  No file may be open."""
         self._scanner.set_guest(guest)
 
+    def set_originals(self, pids: Collection[int]) -> None:
+        """See :meth:`OpenerScanner.set_originals`."""
+        self._scanner.set_originals(pids)
+
     def end(self) -> None:
         """Stop the event thread and unblock all processes at home that wait in open(2)."""
         self._thread.stop()

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from mig.homefs.guest import Key
 from mig.kernel import openers, pidfd, procfs
+from mig.model import ProcessId
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ class _Question:
 class OpenerScanner:
     """A thread with root's privileges that scans /proc for the users of many files in one pass.
 
-    ``guest`` is the deputy's PID, or 0.  The deputy, the home agent and their descendants do not count as users.
+    ``guest`` is the deputy's PID, or 0.  The deputy, the home agent, the guest's originals and their descendants do not count as users.
     """
 
     def __init__(self, guest: int) -> None:
@@ -47,6 +48,16 @@ class OpenerScanner:
     def set_guest(self, guest: int) -> None:
         """Ignore the deputy with this PID from now on."""
         self._guest = pidfd.identity(guest) if guest and procfs.state(guest) else None
+        self._originals: list[ProcessId] = []
+
+    def set_originals(self, pids: Collection[int]) -> None:
+        """Ignore these processes, which are leaving a cell at home.  They keep their files until their copies have all memory."""
+        members, roots = set(pids), []
+        for pid in members:
+            with contextlib.suppress(ProcessLookupError):
+                if procfs.stat(pid).ppid not in members:
+                    roots.append(pidfd.identity(pid))
+        self._originals = roots
 
     def schedule(
         self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False, only_writers: bool = False
@@ -108,8 +119,8 @@ class OpenerScanner:
         return []
 
     def _roots(self) -> list[int]:
-        """Return the processes whose trees are ignored: the agent, and the deputy, whose child holds the guest's old memory."""
+        """Return the processes whose trees are ignored: the agent, the originals, and the deputy, whose child holds old memory."""
         if (deputy := self._guest) is None:
             return []
         # the deputy exits with the guest's root, and its PID may be another's while the guest lives on
-        return [os.getppid(), *[deputy.pid] * pidfd.still(deputy)]
+        return [os.getppid(), *(p.pid for p in (deputy, *self._originals) if pidfd.still(p))]
