@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from mig.criu import epoll_entries, images, in_flight, layout, orphans, signals
+from mig.criu import epoll_entries, images, in_flight, layout, orphans, registers, signals
 from mig.errors import MoveFailed
 from mig.inspect.against import sessions
 from mig.inspect.reasons import sentences
@@ -18,6 +18,8 @@ def check(img: str, cores: Mapping[int, Any], targets: procfs.Targets, externals
     """Raise :class:`MoveFailed` for such images of the tree with these ``targets``. ``externals`` are the targets that get a proxy."""
     if reasons := in_flight.reasons(img, externals):
         raise Changed("it has descriptors in flight", reasons=reasons, hint="try again when they have been received, or run it at home")
+    if reasons := registers.reasons(cores):
+        raise Changed("its registers cannot be restored", reasons=reasons, hint="try again, or run it where it starts (mosrun -L)")
     if any(epolls.EVENTPOLL in its.values() for its in targets.values()) and (reasons := epoll_entries.reasons(img)):
         raise MoveFailed("its epoll entries cannot be restored", reasons=reasons, hint="try again when that has passed, or run it at home")
     tree = images.read_entries(f"{img}/pstree.img", layout.image("pstree").pstree_entry)[1]

@@ -15,6 +15,7 @@ from mig.criu import images
 from mig.deputy.restart_syscalls import NR_CLOCK_NANOSLEEP, NR_NANOSLEEP, NR_POLL, Call
 from mig.errors import MigError
 from mig.kernel import libc, procfs
+from mig.migration import image_checks
 from tests.support.kernel.criu_guest import Guest, Start, guests
 from tests.support.waiting import until
 
@@ -173,3 +174,20 @@ def test_a_damaged_image_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "filelocks.img").write_bytes(bytes(8) + struct.pack("<I", 100) + b"short")
     with pytest.raises(ValueError, match=r"filelocks\.img"):
         images.locks(tmp_path)
+
+
+@pytest.mark.parametrize(("component", "name"), [(17, "Intel AMX"), (18, "Intel AMX"), (19, "Intel APX"), (62, "unknown registers")])
+def test_a_dump_fails_if_a_thread_uses_registers_that_criu_omits(start: Start, component: int, name: str) -> None:
+    """Few CPUs have those, so the test sets the bit that XSAVE would."""
+    g = start("count")
+    g.group.freeze()
+    g.dump()
+    cores = images.carry_cores(g.images)
+    image_checks.check(str(g.images), cores, {}, ())
+    xsave = cores[g.pid].thread_info.fpregs.xsave
+    assert xsave.xstate_bv & 2, "every program uses SSE"
+    xsave.xstate_bv |= 1 << component
+    with pytest.raises(MigError) as failure:
+        image_checks.check(str(g.images), cores, {}, ())
+    (reason,) = failure.value.reasons
+    assert f"thread {g.pid} uses" in reason and name in reason
