@@ -102,7 +102,11 @@ def _check_local(pids: Collection[int], mapped: dict[str, _File]) -> list[str]:
     if os.stat("/proc/self/ns/pid").st_ino != _INITIAL_PID_NAMESPACE:
         doubts = dict.fromkeys(_may_have_hidden_flock(pids, mapped), "on which this container could hide a flock") | doubts
     risk = "if its mapping holds that lock, it no longer does after a move or a restart from a checkpoint"
-    return [f"it maps {mapped[key].path}, {doubt}; {risk}" for key, doubt in sorted(doubts.items())]
+    warnings = []
+    for doubt in sorted(set(doubts.values())):
+        first, *more = sorted(mapped[key].path for key in doubts if doubts[key] == doubt)
+        warnings.append(f"it maps {first}, {doubt}; {risk}" + f"; the same holds for {len(more)} more of its files" * bool(more))
+    return warnings
 
 
 def _may_have_hidden_flock(pids: Collection[int], mapped: dict[str, _File]) -> list[str]:

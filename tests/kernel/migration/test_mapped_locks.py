@@ -98,6 +98,12 @@ def test_a_lock_that_may_be_anothers_causes_only_a_warning(start: Start, tree: s
     assert "/data" in warning
 
 
+def test_many_doubtful_files_cause_one_warning(start: Start) -> None:
+    start("for name in 'abc': keep(flock(new(name)))")
+    (warning,) = mapped_locks.check_at_home([start("for name in 'abc': keep(new(name))")])
+    assert "/a, which has a lock" in warning and "2 more of its files" in warning
+
+
 def test_a_file_of_another_device_is_no_obstacle(start: Start) -> None:
     pid = start("keep(new())")
     file = os.stat(f"/proc/{pid}/cwd/data")
