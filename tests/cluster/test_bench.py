@@ -53,7 +53,7 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert result["away"].keys() == {*workloads, "start and end, beside 3 idle processes"} and "guest ÷ ssh" in said
     assert result["away_delayed"].keys() == {*result["away"], away_work.ROUND_TRIP} and "with a round trip of" in said
     assert result["crowd"].keys() == workloads and "jobs at once" in said
-    assert list(result["growth"]) == list(workloads)[3:]
+    assert list(result["growth"]) == list(workloads)[4:]
     assert all(value > 0 for row in result["growth"].values() for (value,) in row.values())
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
