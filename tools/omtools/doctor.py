@@ -41,12 +41,12 @@ def diagnose() -> list[Check]:
     return [
         _root(root),
         _kernel(),
-        *_criu(found),
+        *_criu(found, root),
         *_criu_updates(),
         _kerndat(found),
         _capability(found),
         _shim(),
-        _userfaultfd(found),
+        _userfaultfd(found, root),
         _fuse(root),
         _tracepoints(root),
         _freezer(root),
@@ -84,7 +84,9 @@ def _kernel() -> Check:
     return Check("kernel", True, f"{release} on {machine}")
 
 
-def _criu(found: features.Features) -> list[Check]:
+def _criu(found: features.Features, root: bool) -> list[Check]:
+    if not root:
+        return [Check("criu", None, "not tried", "run it as root")]
     if not found.version:
         return [Check("criu", False, found.problem or "not found", installation.remedy("criu"))]
     if not found.check:
@@ -122,9 +124,11 @@ def _shim() -> Check:
     return Check("shim", True, f"{layout.base()}/shim.so belongs to this version")
 
 
-def _userfaultfd(found: features.Features) -> Check:
+def _userfaultfd(found: features.Features, root: bool) -> Check:
     if found.uffd:
         return Check("userfaultfd", True, "yes, with faults of the kernel")
+    if not root:
+        return Check("userfaultfd", None, "not tried", "run it as root")
     return Check("userfaultfd", None, "not allowed: memory travels inside the pause", "allow it in the container's seccomp profile")
 
 

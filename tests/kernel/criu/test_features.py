@@ -86,6 +86,13 @@ def test_the_installed_criu_passes_the_trial_and_a_broken_one_does_not(tmp_path:
     assert trial.problem(tmp_path)
 
 
+def test_the_doctor_blames_nothing_else_for_a_user_who_is_not_root() -> None:
+    code = "import os; from omtools import doctor; os.setuid(65534); print(*(c.line() for c in doctor.diagnose()), sep='\\n')"
+    lines = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
+    assert "note criu: not tried (run it as root)" in lines
+    assert all("run it as root" in line for line in lines if line.startswith(("FAIL root", "FAIL fuse")) or "userfaultfd: not" in line)
+
+
 def test_the_doctor_finds_nothing_wrong_where_the_tests_run() -> None:
     findings = doctor.diagnose()
     assert [c.line() for c in findings if c.ok is False] == []
