@@ -44,7 +44,9 @@ _GONE = (errno.EINVAL, errno.ENOENT)
 _ALL_OPENS = f"({_path('/proc/*')} && {_path('*/mounts', '*/mountinfo', '*/mountstats', '*id_map')}) || {_path('/etc/mtab')}"
 _HWLOC = f"(dfd == {(1 << 32) - 1} || dfd == {(1 << 64) - 1}) && {_path('/proc/*')}"
 """hwloc looks for the cgroup mount, and passes -1 as the directory of its other opens."""
-_RUNTIME = f"({_HWLOC}) || ({_path('/proc/*')} && {_path(*('*' + name for name in _CGROUP_FILES))}) || {_path('*/openmpi-mca-params.conf')}"
+_RUNTIME_FILES = _path("*/openmpi-mca-params.conf", "*/libcoreclr.so")
+""".NET looks up its cgroup only if the table has a cgroup mount, and a cell's has none."""
+_RUNTIME = f"({_HWLOC}) || ({_path('/proc/*')} && {_path(*('*' + name for name in _CGROUP_FILES))}) || {_RUNTIME_FILES}"
 _SELINUX = f"{_any_of('pathname.ustring', '/selinux', '/sys/fs/selinux')} || !{_any_of('pathname.ustring', '*')}"
 """Up to Linux 6.18 a filter cannot read a string whose page is not mapped yet, as in libselinux's first probe. Such a call counts too."""
 
@@ -58,7 +60,8 @@ def _reads() -> str:
     not_selinux = f" && !(flags & {os.O_CLOEXEC})" if b"selinuxfs" in procfs.read("/proc/filesystems") else ""
     in_proc = f"{_path('*/mountinfo', '/proc/*/mounts')} || ({_path('/proc/mounts')}{not_selinux})"
     tools = _any_of("comm", "findmnt", "mountpoint")  # they may use statmount(2) instead
-    return f"(({_path('/proc/*')} && ({in_proc})) || {_path('/etc/mtab')} || {tools}) && {NOT_CRIU}"
+    mtab = f'{_path("/etc/mtab")} && comm != "blender"'  # it fills its file browser in every run, even without a window
+    return f"(({_path('/proc/*')} && ({in_proc})) || ({mtab}) || {tools}) && {NOT_CRIU}"
 
 
 def _uses_open_mpi(pid: int) -> bool:

@@ -68,6 +68,20 @@ def test_hwloc_is_recognized_by_its_directory_descriptor(group: Path) -> None:
         assert not reads.read()
 
 
+@pytest.mark.parametrize(
+    ("calls", "is_detected"),
+    [
+        ("c.prctl(15, b'blender'); c.setmntent(b'/etc/mtab', b'r')", False),
+        ("c.prctl(15, b'blender'); c.fopen(b'/proc/self/mountinfo', b'r')", True),
+        ("c.fopen(b'/usr/lib/dotnet/libcoreclr.so', b'r'); c.fopen(b'/proc/self/mountinfo', b'r')", False),
+    ],
+)
+def test_the_routine_reads_of_blender_and_dotnet_are_exempt(group: Path, calls: str, is_detected: bool) -> None:
+    with contextlib.closing(detector(group)) as reads:
+        subprocess.run(command(group, f'/usr/bin/python3 -Sc "import ctypes; c = ctypes.CDLL(None); {calls}"'), check=True)
+        assert reads.read() == is_detected
+
+
 def test_a_reader_is_detected_while_it_runs(group: Path) -> None:
     script = ": < /proc/mounts; read line"
     with contextlib.closing(detector(group)) as reads, subprocess.Popen(command(group, script), stdin=subprocess.PIPE):
