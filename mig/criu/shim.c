@@ -234,17 +234,29 @@ static int open_fake(int dirfd, const char *name)
 	return (int)raw_syscall(SYS_openat, atoi(fakes), (long)fake, O_RDONLY | O_CLOEXEC, 0, 0, 0);
 }
 
-/* a copy of /proc/PID/status of an orphan, or of the root's task/PID/children, that makes it the root's child; -1 for any other file */
+/* the process whose thread has the directory /proc/TID that dirfd leads to, or 0 */
+static int process_of(int dirfd)
+{
+	char status[512] = "", *line;
+	int fd = pid_of(dirfd) ? (int)raw_syscall(SYS_openat, dirfd, (long)"status", O_RDONLY | O_CLOEXEC, 0, 0, 0) : -1;
+
+	if (fd < 0)
+		return 0;
+	line = read(fd, status, sizeof status - 1) > 0 ? strstr(status, "\nTgid:") : NULL;
+	close(fd);
+	return line ? atoi(line + strlen("\nTgid:")) : 0;
+}
+
+/* a copy of /proc/TID/status of an orphan's thread, or of the root's task/PID/children, that makes it the root's child; -1 for any other file */
 static int open_adopting(int dirfd, const char *name)
 {
 	const char *fakes = getenv("MIG_FAKE");
-	int is_status = !strcmp(name, "status"), tid = 0, end = 0, root = 0, orphan, pid, list;
+	int is_status = !strcmp(name, "status"), tid = 0, end = 0, root = 0, orphan, list;
 
 	if (!fakes || !(is_status || (sscanf(name, "task/%d/children%n", &tid, &end) == 1 && end && !name[end])) ||
 	    (list = (int)raw_syscall(SYS_openat, atoi(fakes), (long)"orphans.img", O_RDONLY | O_CLOEXEC, 0, 0, 0)) < 0)
 		return -1;
-	pid = pid_of(dirfd);
-	if (is_status && !(root = root_of(list, pid)))
+	if (is_status && !(root = root_of(list, process_of(dirfd))))
 		return -1;
 	FILE *orphans = is_status ? NULL : fdopen(list, "r");
 	FILE *real = fdopen((int)raw_syscall(SYS_openat, dirfd, (long)name, O_RDONLY | O_CLOEXEC, 0, 0, 0), "r");

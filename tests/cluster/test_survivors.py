@@ -51,6 +51,21 @@ def test_orphans_move_with_a_living_root_and_stay_orphans(lab: Any) -> None:
             assert not s.ask("has_children()")
 
 
+def test_an_orphan_with_threads_moves(lab: Any) -> None:
+    """Like the servers that sccache and Gradle leave behind."""
+    script = "import threading, time; threading.Thread(target=time.sleep, args=(600,)).start(); print(flush=True)"
+    with servant(lab) as s:
+        s.move("n2")
+        s.do(f"""p = subprocess.Popen(['sh', '-c', 'python3 -c "$0" >&2 & echo $!', {script!r}], stdout=-1, stderr=-1)""")
+        s.do("orphan = int(p.stdout.readline()); p.wait(); p.stderr.readline()")
+        threads = s.ask("sorted(os.listdir(f'/proc/{orphan}/task'))")
+        for node in ("n3", "home"):
+            s.move(node)
+            assert s.ask("sorted(os.listdir(f'/proc/{orphan}/task'))") == threads and len(threads) == 2
+            assert "PPid:\t1\n" in s.ask("open(f'/proc/{orphan}/status').read()")
+        s.do("os.kill(orphan, signal.SIGKILL)")
+
+
 BACKGROUND = """
 (until [ -e "$0.late" ]; do sleep 0.1; done; echo "child's line"; echo kept > "$0.result") &
 echo "script's line"
