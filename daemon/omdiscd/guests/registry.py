@@ -45,6 +45,7 @@ class Link:
         self.known = asyncio.Event()  # set with the first state
         self.since = time.monotonic()
         self.closed = False
+        self.exited_pid = 0  # the process whose exit the helper has reported last
         self.dead = ""  # the last host that was reported to this agent as dead
         self._orders: dict[int, asyncio.Queue[wire.Map | None]] = {}
         self._ids = itertools.count(1)
@@ -238,6 +239,8 @@ class Guests:
                     self._changed()
                 self.on_state(link, state)
             case Event(event=event):
+                if event.get("kind") == "end":
+                    link.exited_pid = event.get("pid", 0)
                 self._event(event)
             case Costs() as costs:
                 self.on_costs(costs)

@@ -441,6 +441,8 @@ class Mover:
         resolved = await self._resolved(s)
         where = f"process {s.pid} ({s.comm})"
         log_hint = f"the helper's log: {self._log_of(s)}"
+        if s.agent is not None and s.agent.exited_pid == s.home_pid:
+            return MoveFailed(f"{where} ended on {s.where} before it was moved")
         if procfs.state(s.pid) in (None, "Z"):
             return MigError(f"{where} has ended while it was moved to {to.name}: it was lost with its helper", hint=log_hint)
         if resolved and (s.link is None or s.parent is not None):
