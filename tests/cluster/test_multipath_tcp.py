@@ -25,6 +25,15 @@ def socket_error():
 """
 
 
+@pytest.fixture(autouse=True)
+def enabled_at_home(lab):
+    """Some kernels have it off by default. The setting belongs to the node's network namespace."""
+    setting = "/proc/sys/net/mptcp/enabled"
+    was = lab.run("n1", f"cat {setting} && echo 1 > {setting}", check=True).stdout.strip()
+    yield
+    lab.run("n1", f"echo {was} > {setting}", check=True)
+
+
 def connect(server, client, protocol):
     port = server.ask("listener.getsockname()[1]")
     client.do(f"import socket; c = socket.socket(proto={protocol}); c.connect(('127.0.0.1', {port})); c.sendall(b'x')")

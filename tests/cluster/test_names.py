@@ -31,7 +31,8 @@ def test_a_process_of_any_name_goes_round(lab: Any, name: bytes, uid: int) -> No
         s.do("f = os.open(name, os.O_RDWR | os.O_CREAT); os.mkfifo(b'fifo ' + name); q = os.open(b'fifo ' + name, os.O_RDWR)")
         s.do("u = os.open(b'gone ' + name, os.O_RDWR | os.O_CREAT); os.unlink(b'gone ' + name); os.symlink(name, b'to ' + name)")
         told = "(os.getcwdb(), os.listdir(b'.'), os.readlink(b'to ' + name), os.environb[name], open('/proc/self/comm', 'rb').read(), "
-        told += "[os.readlink(b'/proc/self/fd/%d' % x) for x in (f, u, q)])"
+        s.do("import re; link = lambda fd: re.sub(rb'[.]mig-deleted-[0-9a-f]+-', b'', os.readlink(b'/proc/self/fd/%d' % fd))")  # limits.md
+        told += "[link(x) for x in (f, u, q)])"
         home = s.ask(told)
         assert home[4] == name[:15] + b"\n"
         for to in ROUND:
