@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -12,6 +13,9 @@ from mig.inspect.reasons import sentences
 from mig.inspect.snapshot import Member
 from mig.kernel import epolls, procfs
 from mig.migration.errors import Changed
+
+_TABLE_STEP, _CRIU_DESCRIPTORS = 128, 40
+"""A restore puts its own descriptors above the process's, and below its limit rounded down to this step."""
 
 
 def check(img: str, cores: Mapping[int, Any], targets: procfs.Targets, externals: Collection[str]) -> None:
@@ -29,3 +33,12 @@ def check(img: str, cores: Mapping[int, Any], targets: procfs.Targets, externals
         members = [Member(e.pid, "process", e.ppid, e.pgid, e.sid) for e in tree]
         if reasons := sentences(sessions.obstacles(members, orphans.read(img))):
             raise Changed("it changed while the move was prepared", reasons=reasons)
+
+
+def check_descriptors(targets: procfs.Targets) -> None:
+    """Raise :class:`MoveFailed` if a restore on a node like this one would find no room for CRIU's descriptors above the tree's."""
+    # CRIU raises its limit to the system's if it may
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1] if layout.needs_shim() else int(procfs.read("/proc/sys/fs/nr_open"))
+    highest = limit - limit % _TABLE_STEP - _CRIU_DESCRIPTORS
+    if reasons := [f"process {procfs.inner(p)} has descriptor {max(its)}" for p, its in targets.items() if max(its, default=0) > highest]:
+        raise MoveFailed(f"CRIU cannot restore descriptors above {highest}", reasons=reasons, hint="start it with a lower `ulimit -n`")

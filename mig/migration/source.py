@@ -300,6 +300,8 @@ class SourceBase(Freezer):
             self.dest.check_protection_keys()
         signals.ignore_trap_in_images(self.img, map(procfs.inner, self.ignoring_trap))
         image_checks.check(self.img, cores, self.targets, {e.key for e in self.facts.externals})
+        if not self._is_restored_there:
+            image_checks.check_descriptors(self.targets)
         await all_of(self.carrier.dumped(result), self._carry_files(builds))
         return result
 

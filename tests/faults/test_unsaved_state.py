@@ -67,6 +67,21 @@ def test_a_return_home_loses_only_the_empty_datagram_and_warns(lab: LabUnderTest
         assert "an empty datagram" in s.last_words()
 
 
+def test_no_checkpoint_is_taken_that_has_no_room_for_the_descriptors_of_criu(lab: LabUnderTest) -> None:
+    """Valgrind keeps its own descriptors just below the limit."""
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import resource; most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]")
+        s.do("resource.setrlimit(resource.RLIMIT_NOFILE, (most, most)); top = os.dup2(os.open('/dev/null', 0), most - 1)")
+        saved = lab.run(HOME, ["migrate", "--checkpoint", str(s.pid)])
+        if saved.returncode:
+            assert "CRIU cannot restore descriptors above" in saved.stderr
+            s.do("os.close(top)")
+            lab.run(HOME, ["migrate", "--checkpoint", str(s.pid)], check=True)
+        s.move("n3")  # if CRIU may raise its limit, this shows that the checkpoint can be restored
+        assert s.end() == 0
+
+
 def test_sigtrap_stays_ignored_after_a_rollback_and_a_checkpoint(lab: LabUnderTest) -> None:
     with servant(lab) as s:
         s.do(f"signal.signal(signal.SIGTRAP, signal.SIG_IGN)\n{THREADS_SIGCHLD}")
