@@ -30,13 +30,26 @@ def external_names(pids: Iterable[int], keys: Sequence[str]) -> dict[str, int]:
     return names
 
 
+def mapped_paths(pids: Iterable[int], keys: Sequence[str]) -> dict[str, int]:
+    """Return the numbers of the semaphores of these frozen processes by their paths.
+
+    A cell at home lacks the mount of the agent's files. If its root is an overlay, CRIU assigns a named one to that, and so misses its
+    ``--external`` name.
+    """
+    found = {}
+    for number, link in semaphore_files.mappings(pids, keys):
+        with contextlib.suppress(FileNotFoundError):  # the process was killed
+            found[os.readlink(link)] = number
+    return found
+
+
 def mark_shared(img_dir: str, names: Mapping[str, int], externals: Iterable[External]) -> None:
-    """Patch a dump: number the semaphores with these external ``names``, and make two pipes of each that is used in both directions."""
-    path = Path(img_dir) / "files.img"
+    """Patch a dump: number the semaphores with these external ``names`` or paths, and make two pipes of each that is used both ways."""
+    path, deleted = Path(img_dir) / "files.img", unlinked.ghosts(Path(img_dir))  # the path of a deleted file may be a semaphore's now
     magic, entries = images.read_entries(path, layout.image("fdinfo").file_entry)
     write_ends = {twin_key(e.key): int(e.key[len("pipe:[") : -1]) for e in externals if e.two_way}
     for e in entries:
-        if e.HasField("reg") and (name := images.name_of(e.reg.name)) in names:
+        if e.HasField("reg") and (name := images.name_of(e.reg.name)) in names and e.id not in deleted:
             e.reg.name = f"{IN_IMAGES}{names[name]}"
             for field in ("ext", "size", "mode", "mnt_id"):
                 e.reg.ClearField(field)

@@ -35,7 +35,7 @@ from mig.criu import (
 )
 from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
-from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
+from mig.criu.semaphores import NOT_SAVED, external_names, mapped_paths, mark_shared
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
@@ -323,7 +323,7 @@ class SourceBase(Freezer):
 
     async def _carry_files(self, builds: dict[str, list[int]]) -> None:
         if self.facts.semaphores:
-            mark_shared(self.img, self._semaphore_names, self.facts.externals)
+            mark_shared(self.img, self._semaphore_names | mapped_paths(self.targets, self.semaphore_keys()), self.facts.externals)
         if not self.at_home:
             unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, {self.sandbox.name(path): build for path, build in builds.items()})

@@ -39,6 +39,7 @@ def test_workers_move_out_on_home_and_out_again(lab: Any, kind: str) -> None:
     for to in ("n2", "n3", "home", "n2"):
         migrate(lab, traveller, to)
         pool.wait_for_tasks(traveller, other)
+    assert where(lab, traveller) == "n2"
     pool.finish()
 
 
