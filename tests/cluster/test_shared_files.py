@@ -95,25 +95,29 @@ def test_who_shares_memory_with_a_program_at_home_comes_home(lab: Any) -> None:
 COUNTER = """
 import threading
 heap = bytearray(b'x') * (64 << 20)
+m[100] = heap[0]
+stale = []
 def count():
     while True:
-        m[100] = heap[0] = (m[100] + 1) % 256
+        stale.extend([m[100]] * (m[100] != heap[0]))
+        m[100] = heap[0] = (heap[0] + 1) % 256
         time.sleep(0.001)
 threading.Thread(target=count, daemon=True).start()
 """
 
 
-def test_a_guest_that_leaves_home_again_shares_no_memory_with_its_original(lab: Any) -> None:
+@pytest.mark.parametrize("mode", ["post-copy", pytest.param("pre-copy", marks=pytest.mark.thorough)])
+def test_a_guest_that_leaves_home_again_shares_no_memory_with_its_original(lab: Any, mode: str) -> None:
     """The original in the cell at home keeps its mapping until the copy has fetched all memory."""
     lab.run("n1", "truncate -s 8192 /tmp/shared; chmod 666 /tmp/shared", check=True)
     with servant(lab) as guest:
         guest.do(MAPS + COUNTER)
         for node in ("n2", "home"):
             guest.move(node)
-        lab.run("n1", ["migrate", "--mode", "post-copy", "--limit", "200", str(guest.pid), "n2"], check=True)
+        lab.run("n1", ["migrate", "--mode", mode, "--limit", "200", str(guest.pid), "n2"], check=True)
         guest.do("time.sleep(1); m[4096] = 1")
         assert [e["to"] for e in lab.events("n1", kind="move", pid=guest.pid)] == ["n2", "n1", "n2"]
-        assert where(lab, guest.pid) == "n2"
+        assert where(lab, guest.pid) == "n2" and guest.ask("stale") == []
 
 
 LOG = """
