@@ -66,6 +66,20 @@ def test_what_a_dry_run_lets_go_arrives_as_it_was(lab: Any, uid: int, objects: l
     all_right(lab, uid, lambda *who: round_trip.go_round(*who, next(routes)), (subjects if whole else trees)(objects))
 
 
+DIFFER_IF_MADE_AWAY = {
+    "files.tmpfile": "a host has no O_TMPFILE",
+    "attributes.affinity": "threads that are bound on a host stay so on the next",
+    "network.unread_datagrams": "the first datagrams to a new port pass through home, and later ones may overtake them",
+}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_what_is_made_on_a_host_goes_on_home_and_away_again(lab: Any) -> None:
+    objects = [o for o in OBJECTS if not o.root and o.name not in DIFFER_IF_MADE_AWAY]
+    all_right(lab, 1000, lambda *who: round_trip.go_round(*who, ("n3", "home", "n2"), "n2"), subjects(objects))
+
+
 @WHO
 def test_what_cannot_move_is_told_beforehand_and_goes_on(lab: Any, uid: int, objects: list[Object]) -> None:
     all_right(lab, uid, round_trip.stays, [[o for o in objects if o.refused]])

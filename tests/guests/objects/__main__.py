@@ -1,6 +1,6 @@
-"""``python3 -S tests/guests/objects SUBJECT.NAME …``: set the objects up, then check them for each line on the input.
+"""``python3 -S tests/guests/objects [--late] SUBJECT.NAME …``: set the objects up, then check them for each line on the input.
 
-Several have a process each, below one that asks them and answers for all.
+Several have a process each, below one that asks them and answers for all. With ``--late`` they are set up after the first line.
 """
 
 import importlib
@@ -102,4 +102,8 @@ def serve_all(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    if sys.argv[1] == "--late":
+        del sys.argv[1]
+        os.write(1, b"waiting\n")
+        os.read(0, 100)
     serve(sys.argv[1]) if len(sys.argv) == 2 else serve_all(sys.argv[1:])

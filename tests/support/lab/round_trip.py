@@ -50,11 +50,12 @@ def install(lab: labs.Lab) -> None:
 class Program:
     """Objects of the catalogue in n1 of a lab: one in a process, several in the children of one."""
 
-    def __init__(self, lab: labs.Lab, objects: Sequence[Object], uid: int) -> None:
-        self._lab = lab
+    def __init__(self, lab: labs.Lab, objects: Sequence[Object], uid: int, start: str = "") -> None:
+        """``start``: the node on which the objects are created, if that is not n1 before any move."""
+        self._lab, self._start = lab, start
         take, self._to = os.pipe()
         self._from, give = os.pipe()
-        argv = [PYTHON, "-S", "-B", THERE, *(o.name for o in objects)]
+        argv = [PYTHON, "-S", "-B", THERE, *["--late"] * bool(start), *(o.name for o in objects)]
         try:
             self._running = enter.Running(lab, lab.node("n1"), argv, user=str(uid), stdio=[take, give, give], cwd="/")
         finally:
@@ -64,6 +65,11 @@ class Program:
 
     def begin(self) -> None:
         """Wait until all is set up."""
+        if self._start:
+            self.line()
+            if (moved := self.migrate(self._start))[0]:
+                raise Wrong(f"could not go to {self._start}: {moved}")
+            os.write(self._to, b"\n")
         if (said := self.line()) != "ready":
             raise Wrong(f"could not begin: {said}")
 
@@ -114,9 +120,9 @@ class Program:
 
 
 @contextlib.contextmanager
-def running(lab: labs.Lab, objects: Sequence[Object], uid: int) -> Iterator[Program]:
+def running(lab: labs.Lab, objects: Sequence[Object], uid: int, start: str = "") -> Iterator[Program]:
     """The objects, set up and looked at once."""
-    program = Program(lab, objects, uid)
+    program = Program(lab, objects, uid, start)
     try:
         program.begin()
         program.look("before any move")
@@ -132,9 +138,9 @@ def stay(lab: labs.Lab, objects: Sequence[Object], uid: int) -> None:
             program.look(f"look {n}")
 
 
-def go_round(lab: labs.Lab, objects: Sequence[Object], uid: int, route: Sequence[str] = ROUTE) -> None:
+def go_round(lab: labs.Lab, objects: Sequence[Object], uid: int, route: Sequence[str] = ROUTE, start: str = "") -> None:
     """Move them to each node of the route and look again.  What a dry run lets go has to arrive.  Raises :class:`Wrong`."""
-    with running(lab, objects, uid) as program:
+    with running(lab, objects, uid, start) as program:
         for to in route:
             status, said = program.migrate(to, dry=True)
             if status:
