@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import functools
 import gc
 import os
 import shutil
@@ -30,6 +29,7 @@ settings.register_profile("busy machine", deadline=None, suppress_health_check=[
 settings.load_profile("busy machine")
 _before = pytest.StashKey[Snapshot]()
 _lock = pytest.StashKey[int]()
+_temporary = pytest.StashKey[str]()
 _report = pytest.StashKey[list[str]]()
 
 
@@ -54,11 +54,11 @@ def reset_ignored_signals() -> None:
 def own_temporary_directory(config: pytest.Config) -> None:
     """Keep ``tmp_path`` out of ``/tmp/pytest-of-root``, which every other run makes private when it starts.
 
-    Tests open the directories above their ``tmp_path`` to the ordinary users that run their programs.
+    Tests open the directories above their ``tmp_path`` to the ordinary users that run their programs. The directory stays after a failure,
+    for its logs.
     """
     if config.option.basetemp is None:
-        config.option.basetemp = tempfile.mkdtemp(prefix="mig-pytest-")
-        config.add_cleanup(functools.partial(shutil.rmtree, config.option.basetemp, ignore_errors=True))
+        config.option.basetemp = config.stash[_temporary] = tempfile.mkdtemp(prefix="mig-pytest-")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -109,6 +109,8 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     config = session.config
     forked.stop_server()
+    if session.testsfailed and _temporary in config.stash:
+        del config.stash[_temporary]
     if config.option.collectonly or exitstatus == pytest.ExitCode.INTERRUPTED:  # then its labs end only now
         return
     try:
@@ -136,3 +138,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 def pytest_unconfigure(config: pytest.Config) -> None:
     os.close(config.stash[_lock])
+    if _temporary in config.stash:
+        shutil.rmtree(config.stash[_temporary], ignore_errors=True)
