@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 
 import pytest
 from omdiscd.gossip.discovery import Discovery, clock
@@ -46,10 +47,13 @@ def test_what_is_gathered_does_not_wait_for_the_next_turn(monkeypatch: pytest.Mo
         seal = Seal(KEY, 2, 1)
         source = ("127.0.0.2", 7230)
         discovery.received(seal.seal(wire.encode(Message(NEWS, records=[node(i) for i in range(2, 12)]))), source, False)
-        began = loop.time()
-        for i in (5, 6, 7):
-            m = Message(NEWS, urgent=True, rumors=[Rumor(i, 1, LEFT, i)])
-            discovery.received(seal.seal(wire.encode(m)), source, False)
+        began, now = loop.time(), clock()
+        with monkeypatch.context() as at_once:
+            at_once.setattr("omdiscd.gossip.discovery.clock", lambda: now)
+            for i in (5, 6, 7):
+                m = Message(NEWS, urgent=True, rumors=[Rumor(i, 1, LEFT, i)])
+                discovery.received(seal.seal(wire.encode(m)), source, False)
+                time.sleep(Timing().gather_s)
         assert set.union(*(ids for _, ids in told)) == {5}
         async with asyncio.timeout(PATIENCE):
             while set.union(*(ids for _, ids in told)) != {5, 6, 7}:
