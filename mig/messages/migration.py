@@ -94,6 +94,8 @@ class HomesNetwork(Mapped):
 
     ``tcp 8080`` covers all of home's IPv4 addresses; ``tcp 127.0.0.1:8080`` or ``tcp ::1:8080`` covers one address.
     """
+    shared: list[int] = field(default_factory=list)
+    """The guest's UDP ports that programs at home may have too; empty from an older home."""
     loopback6: bool = False
     """Whether home has ``::1`` and shares it with the guest."""
     broadcasts: list[str] = field(default_factory=list)

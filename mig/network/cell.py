@@ -1,6 +1,7 @@
 """A cell's network namespace: one TAP or TUN device with home's addresses, through which all traffic goes home, even to 127.0.0.1 and ::1.
 
-A guest thus reaches home's local services, and itself, through home. Only packets that arrive from home are delivered locally.
+A guest thus reaches home's local services through home. :mod:`mig.network.cell_rules` and :mod:`mig.network.own_datagrams` keep
+its traffic to itself in the cell.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from mig.kernel import netlink
 from mig.kernel.fullio import write_all
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.migration import HomesNetwork
-from mig.network import interfaces, loopback6, main_table, portset, socket_defaults
+from mig.network import interfaces, loopback6, main_table, own_datagrams, portset, socket_defaults
 from mig.network.interfaces import TUN
 from mig.network.nft import Table
 from mig.network.rules import CRIU
@@ -163,6 +164,7 @@ def _configure(home: HomesNetwork) -> int:
         with contextlib.closing(Netlink(ROUTE)) as link:
             _apply(link, list(_tables(home, device)))
             main_table.write(link, socket.if_nametoindex(device), [], home.main_routes)
+        own_datagrams.install(home)
     except BaseException:
         os.close(tun)
         raise
@@ -182,6 +184,7 @@ def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
     with netlink.within(pid):
         if home.pool != was.pool:
             _ports(home)
+        own_datagrams.update(was, home)
         if all(getattr(home, key) == getattr(was, key) for key in ("addresses", "routes", "mtu", "broadcasts", "subnets", "main_routes")):
             return
         device, name = interfaces.tunnel()[:2]

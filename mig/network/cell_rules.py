@@ -1,4 +1,4 @@
-"""The rules inside a cell's network namespace: a shortcut for the guest's traffic to itself, and a block on all traffic before a dump."""
+"""The rules inside a cell's network namespace: a shortcut for the guest's TCP to itself, and a block on all traffic before a dump."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from mig.network.cell import TO_HOME, has_loopback6
 from mig.network.rules import CRIU
 
 _TCP, _UDP = b"\x06", b"\x11"
-_PROTOCOLS = {"tcp": _TCP, "udp": _UDP}
 _FIRST = -400
 """The priority of the cell's netfilter chains, ahead of all others."""
 _NEW_RULE, _DEL_RULE = 32, 33
@@ -29,12 +28,12 @@ _MOST_RANGES = 3
 """The maximum number of ephemeral port ranges whose replies take the shortcut."""
 
 
-def _shortcut(priority: int, protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
+def _shortcut(priority: int, to: bytes, *about: bytes, source: bytes = b"") -> Message:
     """Return a routing rule that delivers matching packets locally, bypassing home. An empty ``to`` or ``source`` matches any address."""
     family = socket.AF_INET6 if loopback6.ADDRESS in (to, source) else socket.AF_INET
     head = struct.pack("=8BI", family, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, _LOOK_UP, 0)
     ends = [attribute(kind, address) for kind, address in ((_TO, to), (_FROM, source)) if address]
-    return _rule(head, priority, protocol, *ends, *about)
+    return _rule(head, priority, *ends, *about)
 
 
 def _detours(family: int, own: list[tuple[int, int]]) -> list[Message]:
@@ -44,22 +43,22 @@ def _detours(family: int, own: list[tuple[int, int]]) -> list[Message]:
     """
     head, target = struct.pack("=8BI", family, 0, 0, 0, 0, 0, 0, _GO_TO, 0), attribute(_TARGET, struct.pack("=I", TO_HOME))
     others = portset.ranges(portset.of([(1, _LAST_PORT)]) & ~portset.of(own))
-    return [_rule(head, _DETOURS, _TCP, target, attribute(_FROM_PORTS, struct.pack("=HH", *ports))) for ports in others]
+    return [_rule(head, _DETOURS, target, attribute(_FROM_PORTS, struct.pack("=HH", *ports))) for ports in others]
 
 
-def _rule(head: bytes, priority: int, protocol: bytes, *fields: bytes) -> Message:
-    fixed = attribute(_PRIORITY, struct.pack("=I", priority)) + attribute(_PROTOCOL, protocol)
+def _rule(head: bytes, priority: int, *fields: bytes) -> Message:
+    fixed = attribute(_PRIORITY, struct.pack("=I", priority)) + attribute(_PROTOCOL, _TCP)
     return _NEW_RULE, REQUEST | ACK | CREATE | EXCLUSIVE, head + b"".join([fixed, *fields])
 
 
 def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
-    """Return the routing rules that keep traffic between a reserved port and the guest's ephemeral ports ``own`` inside the cell.
+    """Return the routing rules that keep TCP between a reserved port and the guest's ephemeral ports ``own`` inside the cell.
 
     ``kept`` is an entry of :attr:`HomesNetwork.kept`. An entry that is not understood gives no rules, so its traffic goes through home.
     """
     protocol, _, place = kept.partition(" ")
     address, _, port = place.rpartition(":")
-    if protocol not in _PROTOCOLS or not port.isdigit() or int(port) > _LAST_PORT:
+    if protocol != "tcp" or not port.isdigit() or int(port) > _LAST_PORT:
         return []
     try:
         there = loopback6.ADDRESS if address == "::1" else socket.inet_aton(address) if address else b""
@@ -67,10 +66,9 @@ def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
         return []
     number = struct.pack("=HH", int(port), int(port))
     back = (attribute(_FROM_PORTS, number) + attribute(_TO_PORTS, struct.pack("=HH", *ports)) for ports in own)
-    kind = _PROTOCOLS[protocol]
-    detours = _detours(socket.AF_INET6 if address == "::1" else socket.AF_INET, own) if kind == _TCP else []
-    replies = (_shortcut(_REPLIES, kind, b"", ports, source=there) for ports in back)
-    return [*detours, _shortcut(_REQUESTS, kind, there, attribute(_TO_PORTS, number)), *replies]
+    detours = _detours(socket.AF_INET6 if address == "::1" else socket.AF_INET, own)
+    replies = (_shortcut(_REPLIES, b"", ports, source=there) for ports in back)
+    return [*detours, _shortcut(_REQUESTS, there, attribute(_TO_PORTS, number)), *replies]
 
 
 class CellRules:
@@ -104,7 +102,7 @@ class CellRules:
     def keep(self, home: HomesNetwork) -> None:
         """Update the local shortcuts to match the ports that home now reserves for the guest."""
         own = portset.longest(portset.of(home.pool or [home.ports]), _MOST_RANGES)
-        kept = sorted(k for k in home.kept if self._loopback6 or "::" not in k)[:_MOST]
+        kept = sorted(k for k in home.kept if k.startswith("tcp ") and (self._loopback6 or "::" not in k))[:_MOST]
         wanted = {way for name in kept for way in to_itself(name, own)}
         for way in [*(self._ways - wanted), *(wanted - self._ways)]:
             self._link.change([(_DEL_RULE, REQUEST | ACK, way[2]) if way in self._ways else way], "the network of a cell")

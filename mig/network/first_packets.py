@@ -53,7 +53,12 @@ class FirstPackets:
 
     def _reserve_source_port(self, wires: Wiring, protocol: str, local: Local, remote: Local) -> bool:
         """Reserve a source port that the guest chose itself; return whether it may use that port."""
+        if protocol == "udp" and local[1] in self._kept.ports(protocol):  # a report has reserved it while the packet was waiting
+            self._sync()
+            return True
         if not self._ports.may_use(local[1]) or not self._kept.take(protocol, local, listens=False):
+            if protocol == "udp":  # a TCP connect times out
+                self._ports.report_dropped(local[1])
             return False
         if protocol == "tcp":
             self._connections.add(wires, Connection(protocol, local, remote))

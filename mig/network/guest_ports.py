@@ -53,6 +53,7 @@ class GuestPorts:
         self._locks: set[Local] = set()
         """The TCP ports that the guest has only bound."""
         self._refused: set[int] = set()
+        self._has_dropped = False
         self._private_ports: set[tuple[str, int]] = set()
         self._private_addresses: set[str] = set()
         """The ports and addresses that exist only inside the guest's cell; see :class:`HomesNetwork`."""
@@ -77,7 +78,7 @@ class GuestPorts:
         self._first_port = network.sysctls.get(socket_defaults.PORT_START, self._first_port)
         return dataclasses.replace(
             network, ports=self._lease.base, pool=portset.ranges(self._lease.lent), kept=self.kept.alone(), lost=sorted(self._lost),
-            private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses),
+            private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses), shared=sorted(self.kept.shared()),
         )  # fmt: skip
 
     def adjust(self, wanted: int | None = None) -> None:
@@ -124,6 +125,13 @@ class GuestPorts:
         for protocol, port in sorted({(p[0], p[2]) for p, since in self._missing.items() if since is not None and p not in still_bound}):
             what = f"a program at home or another guest had its {protocol.upper()} port {port} too"
             self._tell(f"{what}: clients reached that one, and the two did not exclude each other. Start it again with another port")
+
+    def report_dropped(self, port: int) -> None:
+        """Warn, once, that the guest's datagrams are dropped because it cannot have their source port at home."""
+        if not self._has_dropped:
+            self._has_dropped = True
+            what = f"home dropped the datagrams from its UDP port {port}, which it cannot bind there"
+            self._tell(f"{what}. Start it again with another port")
 
     def _unlock(self) -> None:
         """Release the ports that the guest had only bound, because it has exited or holds them at home itself."""

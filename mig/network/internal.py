@@ -16,7 +16,7 @@ from mig.network.nft import DROP, EQ, GOTO, NE, NETWORK, TRANSPORT, R, among, co
 from mig.network.rules import CRIU, FAMILIES, Connection, Family, of_port
 from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, listening, plain_address
 
-_TCP, _MARK, _OIF = b"\x06", CRIU.to_bytes(4, "little"), 5
+_TCP, _MARK = b"\x06", CRIU.to_bytes(4, "little")
 _AFTER_DEAF = -350
 """Priority of our chain: after that of :meth:`mig.network.cell_rules.CellRules.deafen`."""
 _DESTINATION, _LOCAL_TYPE = 2, (2).to_bytes(4, "little")
@@ -99,7 +99,7 @@ def _rules(t: nft.Table, ports: list[bytes]) -> list[Message]:
     here, drop, loopback = verdict(GOTO, "here"), verdict(DROP), _LOOPBACK.to_bytes(4, "little")
     made = [t.table(), t.chain("here"), t.rule("here", drop), t.chain("into", nft.INPUT, _AFTER_DEAF)]
     made += [t.chain("early", nft.OUTPUT, _AFTER_DEAF - 1), t.chain("out", nft.OUTPUT, _AFTER_DEAF, kind="route")]
-    made += [t.rule("early", meta(_OIF), compare(EQ, loopback), meta(nft.MARK), compare(NE, _MARK), drop)]
+    made += [t.rule("early", meta(nft.OIF), compare(EQ, loopback), meta(nft.MARK), compare(NE, _MARK), drop)]
     made += [t.rule("out", meta(nft.MARK), compare(EQ, _MARK), verdict(nft.ACCEPT))]
     for number, f in enumerate(FAMILIES, 1):
         is_pinned = meta(nft.L4PROTO), compare(EQ, _TCP), *_load_key(f), among(_pairs(f))

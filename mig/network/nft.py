@@ -24,7 +24,7 @@ _OWNER = 2
 _ZONE = 17
 R = 8
 """The first register."""
-L4PROTO, NFPROTO, MARK = 16, 15, 3
+L4PROTO, NFPROTO, MARK, OIF = 16, 15, 3, 5
 TRANSPARENT, SOCKET_MARK = 0, 1
 NETWORK, TRANSPORT = 1, 2
 EQ, NE, LTE, GTE = 0, 1, 3, 5
@@ -45,8 +45,8 @@ def _value(kind: int, data: bytes) -> bytes:
     return attribute(kind | NESTED, attribute(1, data))
 
 
-def _load(data: bytes) -> bytes:
-    return _expression("immediate", number(1, R), _value(2, data))
+def _load(data: bytes, register: int = R) -> bytes:
+    return _expression("immediate", number(1, register), _value(2, data))
 
 
 def payload(base: int, offset: int, size: int, register: int = R) -> bytes:
@@ -94,6 +94,11 @@ def among(name: str, register: int = R) -> bytes:
 def remember(name: str, register: int = R) -> bytes:
     """Build ``update @name``, which adds the key to that set or refreshes its timeout."""
     return _expression("dynset", text(1, name), number(3, 1), number(4, register))
+
+
+def forget(name: str) -> bytes:
+    """Build ``delete @name``, which removes the key from that set."""
+    return _expression("dynset", text(1, name), number(3, 2), number(4, R))
 
 
 def every(n: int) -> tuple[bytes, ...]:
@@ -147,6 +152,11 @@ def send_copy(register: int = R) -> bytes:
     return _expression("dup", number(1, register))
 
 
+def send_copy_through(gateway: bytes, device: int) -> bytes:
+    """Build ``dup to gateway device …``, like :func:`send_copy` but with a fixed route."""
+    return _load(gateway) + _load(device.to_bytes(4, "little"), R + 4) + _expression("dup", number(1, R), number(2, R + 4))
+
+
 def queue(n: int) -> bytes:
     """Build ``queue flags bypass to n``, which puts the packet into netfilter queue ``n``."""
     return _expression("queue", *(attribute(kind, struct.pack(">H", v)) for kind, v in ((1, n), (2, 1), (3, 1))))
@@ -190,9 +200,9 @@ class Table:
     def _message(self, kind: int, *fields: bytes, create: bool = True) -> Message:
         return kind, REQUEST | (CREATE if create else 0), struct.pack(">BBH", self._family, 0, 0) + text(1, self.name) + b"".join(fields)
 
-    def table(self) -> Message:
-        """Return the message that creates the table."""
-        return self._message(_NEW_TABLE, number(2, _OWNER))
+    def table(self, *, is_owned: bool = True) -> Message:
+        """Return the message that creates the table. One that is not owned lasts as long as its network namespace."""
+        return self._message(_NEW_TABLE, number(2, _OWNER * is_owned))
 
     def chain(self, name: str, hook: int | None = None, priority: int = 0, device: str = "", kind: str = "filter") -> Message:
         """Return the message that creates a chain: a base chain if it has a ``hook``. An ingress chain needs a ``device``."""

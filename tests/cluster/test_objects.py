@@ -69,7 +69,6 @@ def test_what_a_dry_run_lets_go_arrives_as_it_was(lab: Any, uid: int, objects: l
 DIFFER_IF_MADE_AWAY = {
     "files.tmpfile": "a host has no O_TMPFILE",
     "attributes.affinity": "threads that are bound on a host stay so on the next",
-    "network.unread_datagrams": "the first datagrams to a new port pass through home, and later ones may overtake them",
 }
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from mig.kernel import netlink
 from mig.messages.migration import Taken
 from mig.network.home_names import MOST, MOST_PORTS, abstract
+from mig.network.own_datagrams import PLACEHOLDER
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +98,8 @@ def _bound(family: int, kind: int, where: bytes | tuple[str, int]) -> socket.soc
         s = socket.socket(family, kind | socket.SOCK_NONBLOCK)
         if family == socket.AF_INET6:
             s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        if family != socket.AF_UNIX:
+            s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PLACEHOLDER)
         s.bind(where)
     except OSError as e:
         log.debug("cannot bind a placeholder for home's %r: %s", where, e)  # the guest has it, or the cell has not that address
