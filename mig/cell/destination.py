@@ -115,6 +115,8 @@ class DestinationKeeper(PreparingKeeper):
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         if bind and self.request.syncs_output:
             self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
+            if self.network.is_homes and self.tracers.binds is not None:
+                self.proxies.order.hold_for(self.network.first_port, self.tracers.binds.successes)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         self.proxies.watch_polls(self.tracers.polls)
         if self.older_home is not None:

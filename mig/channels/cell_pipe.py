@@ -75,9 +75,9 @@ class CellOutput(CellPipe):
         """Keep the guest's writes atomic, because home's pipe has other writers. This applies after the next :meth:`sync`."""
         self._source.keep_runs()
 
-    def set_barrier(self, barrier: Barrier | None) -> None:
-        """Make the output pass ``barrier``, or the relay's equivalent during an offload. A change applies to the next offload."""
-        self._link.barrier = barrier
+    def set_barrier(self, barrier: Barrier, *, in_offload: bool = True) -> None:
+        """Make the output pass ``barrier``, and with ``in_offload`` the relay's equivalent from the next offload on."""
+        self._link.barrier, self._link.is_ordered = barrier, in_offload
 
     def start(self) -> None:
         """Start forwarding the guest's output."""

@@ -47,6 +47,8 @@ class PipeLink(Link):
     ) -> None:
         super().__init__(sock, on_frame, on_lost)
         self._window, self._on_return, self._on_received = window, on_return, on_received
+        self.is_ordered = False
+        """Whether the relay applies its output barrier during an offload."""
         self._pieces = 0
         self._has_relay = bool(relay_control.pid())
         self._is_receiving = False
@@ -101,7 +103,7 @@ class PipeLink(Link):
             report, theirs = socket.socketpair()
             with theirs, contextlib.ExitStack() as on_error:
                 on_error.enter_context(report)
-                terms = _TERMS.pack(credit, self._window, sends, in_runs, self.barrier is not None)
+                terms = _TERMS.pack(credit, self._window, sends, in_runs, self.is_ordered)
                 relay_control.offload(self._sock, terms, theirs.fileno(), pipe)
                 on_error.pop_all()
         except OSError as e:

@@ -53,7 +53,13 @@ class BindCalls:
             stack.callback(self._exits.close)
             not_unix = f"family != {socket.AF_UNIX:d} && {local_calls.NOT_CRIU}"
             self._other_sockets = Counter("syscalls/sys_enter_socket", not_unix, cgroup=str(cgroup))
-            stack.pop_all()
+            stack.callback(self._other_sockets.close)
+            self.successes: list[Recorder] = []
+            """The successful calls of bind(2) and listen(2), for :mod:`mig.cell.resources.first_port`."""
+            for event in ("syscalls/sys_exit_bind", "syscalls/sys_exit_listen"):
+                self.successes.append(Recorder(event, f"ret == 0 && {local_calls.NOT_CRIU}", [], cgroup=str(cgroup), pages=1, wakes=True))
+                stack.callback(self.successes[-1].close)
+            self._recording = stack.pop_all()
         self._unfinished: dict[int, Sample] = {}
 
     async def wait(self, timeout: float | None, or_until: Callable[[], bool] | None = None) -> None:
@@ -77,9 +83,7 @@ class BindCalls:
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
-        self._entries.close()
-        self._exits.close()
-        self._other_sockets.close()
+        self._recording.close()
 
 
 class Bindings:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from mig import losses, timeouts
 from mig.cell.resources.bindings import BindCalls, Bindings
+from mig.cell.resources.first_port import FirstPort
 from mig.cell.resources.output_order import OutputOrder
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
@@ -48,6 +49,7 @@ class CellNetwork:
         self._ports: CellPorts | None = None
         self.bindings: Bindings | None = None
         self._joined = False
+        self.first_port = FirstPort(lambda: self._ports is None or self._ports.has_sockets())
         self._joining = asyncio.Lock()
         self.stall_reason = ""
         """What :meth:`drain` is waiting for."""
@@ -78,6 +80,7 @@ class CellNetwork:
         if self._tunnel:
             relay_control.pause(self._tunnel, False)
             self._joined = True
+            self.first_port.release()
 
     def begin(self, tell: Tell, calls: BindCalls | None, pids: Callable[[], list[int]], *, has_sockets: bool) -> None:
         """Start tracking the ports of the running guest. ``tell`` sends a message to home; the rest is for :class:`Bindings`."""
@@ -108,11 +111,11 @@ class CellNetwork:
     async def _first_use(self, ports: CellPorts) -> None:
         if self._joined:
             return
-        loop, sent = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._device, sent.set)
+        loop, is_wanted = asyncio.get_running_loop(), self.first_port.is_wanted
+        loop.add_reader(self._device, is_wanted.set)
         try:
             if not ports.has_sockets():
-                await poll(ports.has_sockets, POLL_S, sent)
+                await poll(ports.has_sockets, POLL_S, is_wanted)
         finally:
             loop.remove_reader(self._device)
         await self.join()
@@ -131,6 +134,7 @@ class CellNetwork:
                     self.go()
                 except (OSError, EOFError, TimeoutError) as e:
                     log.error("the guest cannot use its home's network yet: %s", e or type(e).__name__)
+                    self.first_port.release()
 
     def change(self, lent: HomesNetwork) -> None:
         """Apply a change of home's addresses, routes or port grants to the cell."""

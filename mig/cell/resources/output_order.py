@@ -20,15 +20,17 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from mig import timeouts
+from mig.cell.resources.first_port import FirstPort
 from mig.cell.split.killed_parts import KilledParts
 from mig.channels.cell_pipe import CellOutput
 from mig.channels.frames import Kind
 from mig.channels.records import interleaved
 from mig.kernel.ready import readable
+from mig.kernel.tracepoints import Recorder
 from mig.tasks import Tasks
 from mig.trust import relay_control
 
@@ -98,10 +100,17 @@ class OutputOrder:
         self._first_writes = select.epoll()  # edge-triggered: its ready list is in the order in which the pipes were written
         self._unread, self._dirty = select.epoll(), os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self.killed_parts = KilledParts(self._unread)
+        self.port_barrier: Callable[[], asyncio.Future[None] | None] = lambda: None
+        """The part of :meth:`barrier` that applies to the shared outputs too."""
         self._relay, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         with theirs:
             relay_control.order_output(theirs.fileno(), self._unread.fileno(), self._dirty, is_root=is_root)
         self._tasks.spawn(self._serve())
+
+    def hold_for(self, first_port: FirstPort, calls: Sequence[Recorder]) -> None:
+        """Make all output pass the barrier of ``first_port`` too; see :meth:`FirstPort.watch`."""
+        first_port.watch(calls, self._unread)
+        self.port_barrier = first_port.barrier
 
     def add(self, output: CellOutput, *, is_strict: bool, is_paged: bool) -> None:
         """Order everything after this output too, and this output after the others. Idempotent.
@@ -120,13 +129,16 @@ class OutputOrder:
             self._first_writes.register(output.fd, select.EPOLLIN | select.EPOLLET)
 
     def barrier(self, *, is_strict: bool = False) -> asyncio.Future[None] | None:
-        """Return a future for when the guest's output so far is in the shared pipes at home, or None if it is there.
+        """Return a future for when the guest's output so far is in the shared pipes at home and its ports are reachable; None if so.
 
         A stalled reader ends the wait with a warning, after :data:`STALLED_S` if ``is_strict``, and else after :data:`BRIEF_S`.
         """
-        if not (segments := self._written()):
+        segments, routed = self._written(), self.port_barrier()
+        if not segments and routed is None:
             return None
-        barrier = self._tasks.spawn(self._pass(segments, STALLED_S if is_strict else BRIEF_S))
+        if routed is not None and not self._unread.closed:
+            os.eventfd_write(self._dirty, 1)  # the relay's poll has consumed the call's event
+        barrier = self._tasks.spawn(self._pass(segments, STALLED_S if is_strict else BRIEF_S, routed=routed))
         self._barriers.add(barrier)
         barrier.add_done_callback(self._barriers.discard)
         return barrier
@@ -215,8 +227,13 @@ class OutputOrder:
 
     # -- delivery --------------------------------------------------------------------------------------------------------------
 
-    async def _pass(self, segments: dict[_Pipe, int], limit_s: float, is_moot: Callable[[], bool] = bool) -> None:
-        """Wait until these segments are in home's pipes. Give up with a warning, unless the wait ``is_moot`` anyway."""
+    async def _pass(
+        self, segments: dict[_Pipe, int], limit_s: float, is_moot: Callable[[], bool] = bool, routed: asyncio.Future[None] | None = None
+    ) -> None:
+        """Wait until these segments are in home's pipes. Give up with a warning, unless the wait ``is_moot`` anyway.
+
+        Then wait for ``routed``, a result of :attr:`port_barrier`.
+        """
         for pipe, segment in segments.items():
             pipe.wanted = max(pipe.wanted, segment)
             if pipe.delivery is None:
@@ -237,6 +254,8 @@ class OutputOrder:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_HEARTBEAT_S):
                         await pipe.changed.wait()
+        if routed is not None:
+            await asyncio.wait([routed])
 
     async def _deliver(self, pipe: _Pipe) -> None:
         while pipe.delivered < pipe.wanted:
@@ -283,7 +302,7 @@ class OutputOrder:
                 waits = {wait for wait in (output, parts) if wait is not None}
                 while waits and (waits := (await asyncio.wait(waits, timeout=_HEARTBEAT_S))[1]):
                     await loop.sock_sendall(self._relay, _NO_TICKET)
-                if not self._undelivered():
+                if not self._undelivered() and self.port_barrier() is None:
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(self._dirty)
                 await loop.sock_sendall(self._relay, ticket)

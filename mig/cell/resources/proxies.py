@@ -216,15 +216,15 @@ class Proxies:
         return p if isinstance(p := self._live.get(number), CellOutput | CellTerminal) else None
 
     def _order_outputs(self) -> None:
-        """Make all that leaves the cell wait for the shared outputs. The relay cannot order those among themselves."""
+        """Make all that leaves the cell wait for the shared outputs and its first port. The relay cannot order those among themselves."""
         shared = sum(e.shared for e, _ in self._outputs())
         for e, p in self._outputs():
             p.may_offload = self.order is None or not e.shared or shared == 1
             is_strict = _descriptor(e) > _STDERR
             if self.order is not None and e.shared:
-                p.set_barrier(None)
+                p.set_barrier(self.order.port_barrier, in_offload=False)
                 self.order.add(p, is_strict=is_strict, is_paged=e.paged)
-            elif self.order is not None and shared:
+            elif self.order is not None:
                 p.set_barrier(partial(self.order.barrier, is_strict=is_strict))
 
     def barrier(self) -> asyncio.Future[None] | None:
