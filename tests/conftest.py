@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import gc
 import os
@@ -9,6 +10,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import time
 import uuid
 from collections.abc import Generator
 from pathlib import Path
@@ -54,10 +56,14 @@ def reset_ignored_signals() -> None:
 def own_temporary_directory(config: pytest.Config) -> None:
     """Keep ``tmp_path`` out of ``/tmp/pytest-of-root``, which every other run makes private when it starts.
 
-    Tests open the directories above their ``tmp_path`` to the ordinary users that run their programs. The directory stays after a failure,
-    for its logs.
+    Tests open the directories above their ``tmp_path`` to the ordinary users that run their programs. After a failure the directory stays
+    for its logs, until a run two days later.
     """
     if config.option.basetemp is None:
+        for old in Path(tempfile.gettempdir()).glob("mig-pytest-*"):
+            with contextlib.suppress(FileNotFoundError):  # its run has just ended
+                if old.lstat().st_mtime < time.time() - 2 * 86400:
+                    shutil.rmtree(old, ignore_errors=True)
         config.option.basetemp = config.stash[_temporary] = tempfile.mkdtemp(prefix="mig-pytest-")
 
 
