@@ -142,6 +142,16 @@ class Probed(Message, op="probed", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class Shown(Message, op="shown", by="the agent"):
+    """The reported processes have their deputies, as far as that is possible now."""
+
+
+@record(frozen=True, kw_only=True)
+class Show(Message, op="show", by="the keeper", answered=(Shown,)):
+    """The guest is about to write the PID of a child that has just been reported."""
+
+
+@record(frozen=True, kw_only=True)
 class ParentDeathSignal(Message, op="parent death signal", by="the keeper, and a part's agent"):
     """The guest's root has asked for this signal at the death of its parent (``PR_SET_PDEATHSIG``), or with 0 for none."""
 
@@ -155,5 +165,5 @@ class ParentExited(Message, op="parent exited", by="the home agent"):
     pid: int
 
 
-FROM_KEEPER = (AskPids, Processes, Probed, ParentDeathSignal)
+FROM_KEEPER = (AskPids, Processes, Probed, Show, ParentDeathSignal)
 FROM_AGENT = (Pids, ChildSignal, Covered, Rescan, ParentExited)

@@ -182,6 +182,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home can store and resume a guest that has sockets of TCP or UDP."""
     counts_packets: bool | None = None
     """Whether home knows ``ask packets``."""
+    shows_children: bool | None = None
+    """Whether home knows ``show``."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
     leased: bool | None = None

@@ -6,10 +6,14 @@
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
  * writes, packets and pipes, which are seldom a signal.
  *
+ * A write that begins a file with a number is held too, and the ticket carries that number: it may be the PID of a child that does not exist
+ * at home yet (mig/cell/children/pid_writes.py).
+ *
  * The same queue holds such a change, or a non-blocking lock request, until the earlier RELEASEs that free a lock are answered
  * (release_order.c). close(2) does not wait for those, so the request could overtake them on another connection.
  */
 #include "relay.h"
+#include <ctype.h>
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <poll.h>
@@ -25,6 +29,8 @@ enum { TOKEN = 4096 }; /* a write of this size is data */
 enum { LOG_MS = 20, LOG_BURST = 100 }; /* a file is a log while more writes than these, one in each such interval, would be held */
 enum { NO_SIGNAL, UNLIKELY_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
 #define BRIEF (1ULL << 63)
+enum { PID_SHIFT = 40, PID_LIMIT = 1 << 22, SEVERAL = 1 }; /* a ticket's serial number lies below its PID */
+enum { FIRST_PID = 300 }; /* no PID range has lower ones */
 
 struct held {
 	struct held *next;
@@ -40,6 +46,7 @@ static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}};
 static struct held *first;
 static uint64_t wanted, asked, answered;
 static uint64_t strict; /* the last ticket that is not BRIEF */
+static uint32_t named;  /* the PID for the next ticket */
 static long heard_at, asked_at;
 static long waited_ms; /* for all tickets so far */
 static unsigned char was_locked[NODES]; /* by node; a collision only holds a close in vain */
@@ -50,7 +57,8 @@ static void ask(void)
 	if (asked != answered || wanted <= asked)
 		return;
 	asked++, heard_at = asked_at = now_ms();
-	uint64_t ticket = asked | (asked == strict ? 0 : BRIEF);
+	uint64_t ticket = asked | (uint64_t)named << PID_SHIFT | (asked == strict ? 0 : BRIEF);
+	named = 0;
 	send(keeper, &ticket, sizeof ticket, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
 }
 
@@ -80,7 +88,7 @@ void output_order_receive(void)
 	heard_at = now_ms();
 	if (n != sizeof ticket) {
 		disconnect();
-	} else if ((ticket & ~BRIEF) == asked) {
+	} else if (ticket % (1ULL << PID_SHIFT) == asked) {
 		answered = asked, waited_ms += heard_at - asked_at;
 		ask();
 	}
@@ -130,6 +138,27 @@ static int is_guest(const struct fuse_in_header *in)
 	return in->uid || (keeper_pid && in->pid != keeper_pid);
 }
 
+/* Return the number with which a request begins a file, if it could be a PID; else 0. */
+static uint32_t written_pid(const struct conn *c, const unsigned char *message, size_t n)
+{
+	struct {
+		struct fuse_in_header in;
+		struct fuse_write_in write;
+	} m;
+	size_t at = sizeof m;
+	uint32_t pid = 0;
+	if (c->fuse != FUSE || keeper < 0 || n <= at || n >= at + TOKEN)
+		return 0;
+	memcpy(&m, message, sizeof m);
+	if (m.in.opcode != FUSE_WRITE || m.write.offset || m.write.write_flags & FUSE_WRITE_CACHE || !is_guest(&m.in))
+		return 0;
+	while (at < n && message[at] == ' ')
+		at++;
+	while (at < n && isdigit(message[at]) && pid < PID_LIMIT)
+		pid = 10 * pid + message[at++] - '0';
+	return pid >= FIRST_PID && pid < PID_LIMIT && (at == n || !isalnum(message[at])) ? pid : 0;
+}
+
 /* Return how strictly the request, packets or frames must wait; NO_SIGNAL: not at all. */
 static int must_wait(const struct conn *c, const unsigned char *message, size_t n)
 {
@@ -174,7 +203,12 @@ static uint64_t awaits_release(const struct conn *c, const unsigned char *messag
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 {
 	uint64_t unique = awaits_release(c, message, n);
+	uint32_t pid = written_pid(c, message, n);
 	int kind = must_wait(c, message, n);
+	if (pid) {
+		named = named && named != pid ? SEVERAL : pid;
+		kind = kind ? kind : POSSIBLE_SIGNAL;
+	}
 	if (!kind && !unique)
 		return 0;
 	struct held *h = malloc(sizeof *h + n), **last = &first;

@@ -226,12 +226,18 @@ class Children:
                     self._on_scan(k.epoch, scan)
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
+            case children.Show():
+                self._guest.tasks.spawn(self._show(k))
             case ParentDeathSignal(sig=sig):
                 if 0 <= sig < signal.NSIG and k.epoch == self._guest.life.epoch:
                     self.parent_death.set_signal(sig)
             case _:
                 return False
         return True
+
+    async def _show(self, k: KeeperLink) -> None:
+        await self.update()
+        self._keepers.send_to(k, children.Shown())
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""

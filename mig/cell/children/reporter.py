@@ -53,6 +53,8 @@ class ProcessReporter:
     def __init__(self, facts: ProcessFacts, tasks: Tasks) -> None:
         self.pid_range: PidRange | None = None
         """The range that the cell allocates from."""
+        self._previous_range: PidRange | None = None
+        self.has_started = asyncio.Event()
         self._init_end: socket.socket | None = None
         self.covered: set[int] = set()
         """See :class:`mig.messages.children.Covered`."""
@@ -104,6 +106,7 @@ class ProcessReporter:
         self, guest: Guest, tell: Callable[[Message], Awaitable[None]], is_held: Callable[[], bool], order: OutputOrder | None
     ) -> None:
         """Begin to serve the running guest. ``is_held``: whether CRIU may be at work in it, or it has left."""
+        self.has_started.set()
         if self._link is not None:
             self._running, self._order = (guest, tell, is_held), order
             asyncio.get_running_loop().add_reader(self._link, self._read_init)
@@ -139,6 +142,11 @@ class ProcessReporter:
         """Report all processes now, however young."""
         await self._scan(everything=True)
 
+    def lacks_deputy(self, pid: int) -> bool:
+        """Return whether ``pid`` is a child that was forked in this cell, and is not known to have a deputy."""
+        is_ours = any(r is not None and r.has(pid) for r in (self.pid_range, self._previous_range))
+        return is_ours and pid not in self.covered and self.find(pid) is not None
+
     def repeat(self, pid: int) -> None:
         """Have the next scan that begins report process ``pid``, even if it has not changed."""
         self._to_repeat.add(pid)
@@ -164,7 +172,7 @@ class ProcessReporter:
         self._overrun |= self._cursor.overrun
         self.on_forks(self._cursor.highest - self._cursor.first)
         if (new := self._offered.pop(self._cursor.first, None)) is not None:
-            self.pid_range, self._ask_after = new, 0.0
+            self._previous_range, self.pid_range, self._ask_after = self.pid_range, new, 0.0
         self._renew()
         self._due.set()
 

@@ -1,0 +1,34 @@
+"""A program at home finds the process that a guest has named in a PID file, however young that is."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+
+CHECKER = """
+import os, subprocess, sys, tempfile
+with tempfile.TemporaryDirectory() as directory:
+    os.chdir(directory)
+    script = 'for i in 1 2 3 4 5; do sh -c "$0"; done'
+    guest = subprocess.Popen(['mosrun', '-N', 'n2', 'sh', '-c', script, sys.argv[1]], stdin=subprocess.DEVNULL)
+    alive = 0
+    for _ in range(5):
+        while not (os.path.exists('lock') and (text := open('lock').read())):
+            assert guest.poll() is None
+        alive += os.path.exists(f'/proc/{int(text.split()[0])}')
+        os.unlink('lock')
+    print(guest.pid, alive, guest.wait())
+"""
+HOLD = "while [ -e lock ]; do :; done"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [f"echo $$ >lock; {HOLD}", f"printf '%10d host' $$ >new; mv new lock; {HOLD}", f"sleep 60 & echo $! >lock; {HOLD}; kill $!"],
+    ids=["its own", "renamed", "of a grandchild"],
+)
+def test_a_young_childs_pid_file_is_not_stale(lab: LabUnderTest, script: str) -> None:
+    done = lab.run("n1", ["/usr/bin/python3", "-c", CHECKER, script], 1000, check=True)
+    pid, alive, status = map(int, done.stdout.split())
+    assert (alive, status) == (5, 0) and lab.events("n1", kind="move", pid=pid)
