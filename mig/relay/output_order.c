@@ -6,8 +6,8 @@
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
  * writes, packets and pipes, which are seldom a signal.
  *
- * A write that begins a file with a number is held too, and the ticket carries that number: it may be the PID of a child that does not exist
- * at home yet (mig/cell/children/pid_writes.py).
+ * A request that begins a file or symbolic link with a number is held too, and the ticket carries that number: it may be the PID of a child
+ * that does not exist at home yet (mig/cell/children/pid_writes.py).
  *
  * The same queue holds such a change, or a non-blocking lock request, until the earlier RELEASEs that free a lock are answered
  * (release_order.c). close(2) does not wait for those, so the request could overtake them on another connection.
@@ -138,25 +138,34 @@ static int is_guest(const struct fuse_in_header *in)
 	return in->uid || (keeper_pid && in->pid != keeper_pid);
 }
 
-/* Return the number with which a request begins a file, if it could be a PID; else 0. */
+/* Return the number at the start of a text, if it could be a PID; else 0. */
+static uint32_t leading_pid(const unsigned char *at, const unsigned char *end)
+{
+	uint32_t pid = 0;
+	while (at < end && *at == ' ')
+		at++;
+	while (at < end && isdigit(*at) && pid < PID_LIMIT)
+		pid = 10 * pid + *at++ - '0';
+	return pid >= FIRST_PID && pid < PID_LIMIT && (at == end || !isalnum(*at)) ? pid : 0;
+}
+
+/* Return the possible PID with which a request begins a file or the target of a symbolic link, or 0. */
 static uint32_t written_pid(const struct conn *c, const unsigned char *message, size_t n)
 {
 	struct {
 		struct fuse_in_header in;
 		struct fuse_write_in write;
-	} m;
-	size_t at = sizeof m;
-	uint32_t pid = 0;
-	if (c->fuse != FUSE || keeper < 0 || n <= at || n >= at + TOKEN)
+	} m = {0};
+	const unsigned char *end = message + n, *after_name;
+	if (c->fuse != FUSE || keeper < 0 || n <= sizeof m.in)
 		return 0;
-	memcpy(&m, message, sizeof m);
-	if (m.in.opcode != FUSE_WRITE || m.write.offset || m.write.write_flags & FUSE_WRITE_CACHE || !is_guest(&m.in))
+	memcpy(&m, message, n < sizeof m ? n : sizeof m);
+	if (!is_guest(&m.in))
 		return 0;
-	while (at < n && message[at] == ' ')
-		at++;
-	while (at < n && isdigit(message[at]) && pid < PID_LIMIT)
-		pid = 10 * pid + message[at++] - '0';
-	return pid >= FIRST_PID && pid < PID_LIMIT && (at == n || !isalnum(message[at])) ? pid : 0;
+	if (m.in.opcode == FUSE_SYMLINK && (after_name = memchr(message + sizeof m.in, 0, n - sizeof m.in)))
+		return leading_pid(after_name + 1, end);
+	int begins_file = m.in.opcode == FUSE_WRITE && !m.write.offset && !(m.write.write_flags & FUSE_WRITE_CACHE);
+	return begins_file && n > sizeof m && m.write.size < TOKEN ? leading_pid(message + sizeof m, end) : 0;
 }
 
 /* Return how strictly the request, packets or frames must wait; NO_SIGNAL: not at all. */
