@@ -33,6 +33,8 @@ class Keepers:
         self.listener = KeeperListener(os.urandom(32), self._accept, on_service)
         self.listener.on_confirmations = self._accept_confirmations
         self._links: dict[int, KeeperLink] = {}
+        self._dismissed: set[KeeperLink] = set()
+        """The dropped links that must stay open for their order to kill."""
 
     @property
     def current(self) -> KeeperLink | None:
@@ -64,6 +66,7 @@ class Keepers:
         """Disconnect all keepers, and refuse the one that a move was about to start.  ``kill``: first have them kill their copies."""
         for k in self._links.values():
             if kill:
+                self._dismissed.add(k)
                 self._guest.tasks.spawn(_kill(k))
             else:
                 k.hang_up()
@@ -91,9 +94,11 @@ class Keepers:
         with contextlib.suppress(EOFError, OSError):
             while True:
                 m = await k.receive()
-                if self._links.get(k.epoch) is not k:
+                if self._links.get(k.epoch) is k:
+                    await self._dispatch(k, m)
+                elif k not in self._dismissed:
                     break  # the link was dropped while this message was in flight
-                await self._dispatch(k, m)
+        self._dismissed.discard(k)
         k.close()
         # An aborted move and its retry have the same epoch.  The end of the first one's link, which may be noticed late, means nothing.
         if self._links.get(k.epoch) is k:
