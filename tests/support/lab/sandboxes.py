@@ -14,9 +14,12 @@ _AS_USER = "setpriv --reuid=1000 --regid=1000 --clear-groups"
 _PREPARE = f"""
 mkdir -p {TOP}/private {TOP}/secret {TOP}/shown {TOP}/jail; echo x > {TOP}/secret/key; chown -R 1000:1000 {TOP}; chown 0 {TOP}/jail
 """
+if GUESTS.is_relative_to("/tmp"):  # the sandboxes would hide the clone
+    _COPY = f"{TOP}/private/{GUESTS.relative_to('/tmp')}"
+    _PREPARE += f"mkdir -p {_COPY}; cp -r {GUESTS}/. {_COPY}"
 _JAIL = f"""
 cd {TOP}/jail; mkdir -p usr tmp .{GUESTS} .{TOP}/shown; ln -s usr/bin usr/lib usr/lib64 .; chown 1000 .{TOP}/shown
-mount -o bind,ro /usr usr; mount -o bind,ro {GUESTS} .{GUESTS}; mount --bind ../private tmp; mount -o bind,ro ../shown .{TOP}/shown
+mount -o bind,ro /usr usr; mount --bind ../private tmp; mount -o bind,ro {GUESTS} .{GUESTS}; mount -o bind,ro ../shown .{TOP}/shown
 """
 _MOUNTS = f"mount --bind {TOP}/private /tmp; mount -t tmpfs none {TOP}/secret; mount -o bind,ro {TOP}/shown {TOP}/shown"
 _HIDE = f"{_MOUNTS}; mount -t tmpfs none {TOP}/private"
