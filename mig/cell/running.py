@@ -95,8 +95,9 @@ class RunningKeeper(ReportingKeeper):
 
     async def _supervise(self) -> None:
         self.guest.on_resume()
-        if self.proxies.order is not None and self.request.shows_children:
-            self.proxies.order.before_pid_write = partial(pid_writes.before_write, self.children, self.agent)
+        if (order := self.proxies.order) is not None:
+            agent = self.agent if self.request.shows_children else None
+            order.before_pid_write = partial(pid_writes.before_write, self.children, agent, lambda text: self.guest.warnings.append(text))
         self._expects_stop = procfs.state(self.guest.pid) == "T"
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:

@@ -8,7 +8,6 @@ route the original by that set.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 
@@ -18,8 +17,6 @@ from mig.network import nft
 from mig.network.nft import ACCEPT, DROP, EQ, GOTO, MARK, NE, NETWORK, TRANSPORT, R, among, compare, meta, payload, set_mark, verdict
 from mig.network.rules import CRIU, FAMILIES, Family
 
-log = logging.getLogger(__name__)
-
 PLACEHOLDER = 0xC115
 """The mark of the keeper's sockets that stand for those of programs at home."""
 _PROBE = 0xC116
@@ -27,15 +24,20 @@ _TABLE, _UDP, _LOOPBACK = "mig-own", b"\x11", 1
 _AFTER_INTERNAL, _BEFORE_ALL = -340, -600
 """Chain priorities. :mod:`mig.network.internal` must see a datagram first, or it would deliver the probe too."""
 _EXPIRY_S = 60
+warning = ""
+"""What a guest that sends datagrams is to be told, if the last :func:`install` has failed."""
 
 
 def install(home: HomesNetwork) -> None:
     """Create the rules in the current network namespace, with which they end. If the kernel cannot, all datagrams go through home."""
+    global warning
+    warning = ""
     with contextlib.closing(nft.Table(_TABLE)) as table:
         try:
             table.make(m for t, f in _tables(table) for m in (*_rules(t, f), *_elements(t, f, home)))
         except OSError as e:
-            log.warning("datagrams between a guest's own sockets go through its home: %s", e)
+            what = f"its host's nf_tables lacks dup or socket ({e.strerror}), so datagrams between its own sockets may be reordered"
+            warning = f"{what}; if it depends on their order, run it at home (mosrun -h)"
 
 
 def update(was: HomesNetwork, home: HomesNetwork) -> None:

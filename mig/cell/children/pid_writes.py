@@ -6,24 +6,29 @@ a number (``mig/relay/output_order.c``).
 
 from __future__ import annotations
 
-import logging
+from collections.abc import Callable
 
 from mig.cell.agent_link import AgentLink
 from mig.cell.children.reporter import ProcessReporter
 from mig.messages.children import Show, Shown
 
-log = logging.getLogger(__name__)
-
 SEVERAL = 1
 """The relay's value for more than one number."""
+_STALE = (
+    "it has written a child's PID to a file before that child existed at home ({}), so a program there may have taken the file for a "
+    "stale lock; check the results, or run it at home (mosrun -h)"
+)
 
 
-async def before_write(children: ProcessReporter, agent: AgentLink, number: int) -> None:
-    """Return when ``number`` is no child without a deputy."""
+async def before_write(children: ProcessReporter, agent: AgentLink | None, warn: Callable[[str], None], number: int) -> None:
+    """Return when ``number`` is no child without a deputy, or else ``warn``. ``agent`` is None if home does not know ``show``."""
     await children.has_started.wait()
-    if number == SEVERAL or children.lacks_deputy(number):
+    if agent is None:
+        if children.lacks_deputy(number):
+            warn(_STALE.format("home runs an older version"))
+    elif number == SEVERAL or children.lacks_deputy(number):
         try:
             await children.flush()
             await agent.ask(Show(), Shown)
-        except (OSError, EOFError) as e:  # the write does not reach a home that is silent either
-            log.warning("a child's PID file may precede its deputy: %s", e or type(e).__name__)
+        except (OSError, EOFError):
+            warn(_STALE.format("home did not create its deputy in time"))

@@ -18,7 +18,7 @@ from mig.cell.resources.ports import CellPorts, Tell
 from mig.kernel.ready import readable
 from mig.messages.departure import Packets, Unsent
 from mig.messages.migration import HomesNetwork
-from mig.network import cell, drops, interfaces, oversized, sockets
+from mig.network import cell, drops, interfaces, oversized, own_datagrams, sockets
 from mig.network.cell_rules import CellRules
 from mig.tasks import POLL_S, all_of, lasting, poll
 from mig.trust import relay_control
@@ -53,7 +53,7 @@ class CellNetwork:
         self._joining = asyncio.Lock()
         self.stall_reason = ""
         """What :meth:`drain` is waiting for."""
-        self._is_impatient = self._has_dropped = False
+        self._is_impatient = self._has_dropped = self._has_detoured = False
         self._warnings: list[str] = []
         if self.is_homes:  # packets on the host's own network would bypass the output barrier
             relay_control.start_write_behind()
@@ -166,6 +166,9 @@ class CellNetwork:
         if not self._has_dropped and self.used and drops.in_cell(self._pid):
             self._has_dropped = True
             self.warn(drops.IN_CELL)
+        if own_datagrams.warning and not self._has_detoured and self.used and drops.sent_in_cell(self._pid):
+            self._has_detoured = True
+            self.warn(own_datagrams.warning)
         found, self._warnings = self._warnings, []
         return found
 
