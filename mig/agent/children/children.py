@@ -236,8 +236,6 @@ class Children:
         return True
 
     async def _show(self, k: KeeperLink) -> None:
-        while self._deputy.has_originals:  # no deputy can be created until the guest's memory has arrived
-            await asyncio.sleep(_RETRY_S)
         await self.update()
         self._keepers.send_to(k, children.Shown())
 
