@@ -38,6 +38,8 @@ _NEWS = (Exchange, Exit, Processes, RelativeSignal, RootExit, Stopped)
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
     """Connect to the agent that the prepare message ``request`` names. See :class:`mig.messages.home.Hello` for ``kind`` and ``about``."""
     s = await links.connect(home.id, *request.agent, dead_after=timeouts.grace(), lasting=True)
+    if kind in ("channel", "service"):
+        relay_control.mark_output(s)
     await wire.asend(s, **Hello(token=request.token, epoch=request.epoch, kind=kind, mid=request.mid, **about).to_map())
     return s
 
@@ -83,9 +85,13 @@ class AgentLink:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""
         return await self._ask(question, answer, timeouts.AGENT())
 
+    async def ask_without_timeout[M: Message](self, question: Message, answer: type[M]) -> M:
+        """Like :meth:`ask`, for a reply that may take as long as an outage."""
+        return await self._ask(question, answer, None)
+
     async def sync(self) -> None:
         """Wait, without a timeout, until the agent has read all earlier messages. Another task must be running :meth:`receive`."""
-        await self._ask(AskClocks(), Clocks, None)  # agents of all versions answer this
+        await self.ask_without_timeout(AskClocks(), Clocks)  # agents of all versions answer this
 
     async def _ask[M: Message](self, question: Message, answer: type[M], timeout: float | None) -> M:
         f: asyncio.Future[wire.Map] = asyncio.get_running_loop().create_future()

@@ -142,12 +142,14 @@ class Keeper(RunningKeeper):
                 self._acknowledge(sent.serial, pid)
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
+                self.pid_barrier.on_covered()
             case children.Rescan(pid=pid, serial=serial):
                 self.children.repeat(pid)
                 self._acknowledge(serial, pid)
             case children.Pids() as pid_range:
                 if pid_range.first:
-                    self.tracers.add_own(PidRange(pid_range.first, pid_range.last))
+                    self.tracers.add_own(offered := PidRange(pid_range.first, pid_range.last))
+                    self.pid_barrier.add_range(offered)
                 self.children.take_range(pid_range)
             case home.Kill(writes_back=True) if self.mode == "remote" and not self.holding:
                 self.guest.kill_all()
@@ -375,6 +377,7 @@ class Keeper(RunningKeeper):
         if source.finishes:
             self.network.deafen(False)
         self.proxies.close()
+        self.pid_barrier.close()
         try:
             moved = await source.carrier.serve()
             await self.tell_agent(home.Memory(bytes=source.bytes + moved.bytes))

@@ -16,6 +16,7 @@ from mig import eventloop
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
+from mig.cell.children.pid_barrier import PidBarrier
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
@@ -97,6 +98,7 @@ class PreparingKeeper(KeeperBase):
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
         self.children = ProcessReporter(self.facts, self._tasks)
+        self.pid_barrier = PidBarrier(self.children)
         self.relatives = CellRelatives(self.facts, request.relatives or {}, self.tell_agent, self.proxies.barrier)
         self._home_cgroups = HomeCgroups(Cgroups())
         self.host_cgroups: HostCgroups | None = None
@@ -248,6 +250,7 @@ class PreparingKeeper(KeeperBase):
         self.shared.close()
         self.ipc.close()
         self._home_cgroups.sentinel.close()
+        self.pid_barrier.close()
         self.children.close()
         self.relatives.close()
         if self._network is not None:

@@ -74,7 +74,8 @@ class ReportingKeeper(DestinationKeeper):
         self.doubts += losses.take(self.node.name) + self.proxies.take_losses(self.node.name)
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        for source in (self.positions, self.proxies, self.proxies.order, self.guest, self.network.bindings, self.tracers.directory_locks):
+        barriers = self.proxies.order, self.pid_barrier
+        for source in (self.positions, self.proxies, *barriers, self.guest, self.network.bindings, self.tracers.directory_locks):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:

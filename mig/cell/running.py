@@ -16,7 +16,6 @@ from functools import partial
 from mig import job_stderr, timeouts
 from mig.agent.termination.exit_report import STDERR_LINGER_S
 from mig.cell import agent_link, late_stops, older_home, survivors
-from mig.cell.children import pid_writes
 from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.namespaces.cell import Exited, Stopped
@@ -95,9 +94,6 @@ class RunningKeeper(ReportingKeeper):
 
     async def _supervise(self) -> None:
         self.guest.on_resume()
-        if (order := self.proxies.order) is not None:
-            agent = self.agent if self.request.shows_children else None
-            order.before_pid_write = partial(pid_writes.before_write, self.children, agent, lambda text: self.guest.warnings.append(text))
         self._expects_stop = procfs.state(self.guest.pid) == "T"
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:

@@ -143,12 +143,22 @@ class Probed(Message, op="probed", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Shown(Message, op="shown", by="the agent"):
-    """The reported processes have their deputies, as far as that is possible now."""
+    """These processes have their deputies, or the guest has got a warning."""
 
 
 @record(frozen=True, kw_only=True)
 class Show(Message, op="show", by="the keeper", answered=(Shown,)):
-    """The guest is about to write the PID of a child that has just been reported."""
+    """The guest is about to tell the PIDs of children that have just been reported."""
+
+    pids: list[int] | None = None
+    """Missing: any of them."""
+
+
+STALE_PID = (
+    "it has told a child's PID before that child existed at home ({}), so a program there may have taken its lock or files for stale; "
+    "check the results, or run it at home (mosrun -h)"
+)
+"""The warning if ``show`` has failed, with a place for the reason."""
 
 
 @record(frozen=True, kw_only=True)

@@ -76,7 +76,7 @@ static int filter_system_calls(int may_open)
 		ALLOW(getrandom), ALLOW(getpid), ALLOW(gettid), ALLOW(clock_gettime), ALLOW(gettimeofday), ALLOW(time),
 		ALLOW(rt_sigprocmask), ALLOW(rt_sigreturn), ALLOW(restart_syscall), ALLOW(exit), ALLOW(exit_group),
 		ALLOW(eventfd2), ALLOW(close_range), ALLOW(mprotect), ALLOW(set_robust_list), ALLOW(rseq), ALLOW(pipe2), ALLOW(tee), /* for pipe_thread.c */
-		IS(SYS_ioctl, 0, 4), LOAD(args[1]), IS(FIONREAD, 1, 0), FAIL, PASS,
+		IS(SYS_ioctl, 0, 6), LOAD(args[1]), IS(FIONREAD, 3, 0), IS(NS_GET_PID_FROM_PIDNS, 2, 0), IS(NS_GET_TGID_FROM_PIDNS, 1, 0), FAIL, PASS,
 		IS(SYS_openat, 0, 4), LOAD(args[2]), IS(PERMITTED_OPEN, may_open, 0), FAIL, PASS,
 		IS(SYS_clone3, 0, 1), ABSENT, /* a filter cannot see its flags; glibc falls back to clone */
 		IS(SYS_clone, 0, 4), LOAD(args[0]), IS(THREAD, 1, 0), FAIL, PASS,

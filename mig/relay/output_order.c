@@ -6,14 +6,11 @@
  * keeper is a heartbeat; to the keeper it says that requests were released without its answer. A ticket is BRIEF if it is only for
  * writes, packets and pipes, which are seldom a signal.
  *
- * A request that begins a file or symbolic link with a number is held too, and the ticket carries that number: it may be the PID of a child
- * that does not exist at home yet (mig/cell/children/pid_writes.py).
- *
  * The same queue holds such a change, or a non-blocking lock request, until the earlier RELEASEs that free a lock are answered
- * (release_order.c). close(2) does not wait for those, so the request could overtake them on another connection.
+ * (release_order.c). close(2) does not wait for those, so the request could overtake them on another connection. It also holds a request
+ * that names a young child (pid_barrier.c).
  */
 #include "relay.h"
-#include <ctype.h>
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <poll.h>
@@ -29,13 +26,11 @@ enum { TOKEN = 4096 }; /* a write of this size is data */
 enum { LOG_MS = 20, LOG_BURST = 100 }; /* a file is a log while more writes than these, one in each such interval, would be held */
 enum { NO_SIGNAL, UNLIKELY_SIGNAL, POSSIBLE_SIGNAL, SIGNAL };
 #define BRIEF (1ULL << 63)
-enum { PID_SHIFT = 40, PID_LIMIT = 1 << 22, SEVERAL = 1 }; /* a ticket's serial number lies below its PID */
-enum { FIRST_PID = 300 }; /* no PID range has lower ones */
 
 struct held {
 	struct held *next;
 	struct conn *conn; /* only the device from which it was read takes its reply */
-	uint64_t ticket, unique; /* 0: it does not wait for output, or for a RELEASE */
+	uint64_t ticket, unique, pid_ticket; /* 0: it does not wait for output, for a RELEASE, or for a deputy */
 	size_t size;
 	unsigned char message[];
 };
@@ -46,7 +41,6 @@ static struct pollfd polled[POLLED] = {{-1, POLLIN, 0}, {-1, POLLIN, 0}};
 static struct held *first;
 static uint64_t wanted, asked, answered;
 static uint64_t strict; /* the last ticket that is not BRIEF */
-static uint32_t named;  /* the PID for the next ticket */
 static long heard_at, asked_at;
 static long waited_ms; /* for all tickets so far */
 static unsigned char was_locked[NODES]; /* by node; a collision only holds a close in vain */
@@ -57,8 +51,7 @@ static void ask(void)
 	if (asked != answered || wanted <= asked)
 		return;
 	asked++, heard_at = asked_at = now_ms();
-	uint64_t ticket = asked | (uint64_t)named << PID_SHIFT | (asked == strict ? 0 : BRIEF);
-	named = 0;
+	uint64_t ticket = asked | (asked == strict ? 0 : BRIEF);
 	send(keeper, &ticket, sizeof ticket, MSG_DONTWAIT | MSG_NOSIGNAL); /* a failure ends in the timeout, or in EOF */
 }
 
@@ -88,7 +81,7 @@ void output_order_receive(void)
 	heard_at = now_ms();
 	if (n != sizeof ticket) {
 		disconnect();
-	} else if (ticket % (1ULL << PID_SHIFT) == asked) {
+	} else if ((ticket & ~BRIEF) == asked) {
 		answered = asked, waited_ms += heard_at - asked_at;
 		ask();
 	}
@@ -138,36 +131,6 @@ static int is_guest(const struct fuse_in_header *in)
 	return in->uid || (keeper_pid && in->pid != keeper_pid);
 }
 
-/* Return the number at the start of a text, if it could be a PID; else 0. */
-static uint32_t leading_pid(const unsigned char *at, const unsigned char *end)
-{
-	uint32_t pid = 0;
-	while (at < end && *at == ' ')
-		at++;
-	while (at < end && isdigit(*at) && pid < PID_LIMIT)
-		pid = 10 * pid + *at++ - '0';
-	return pid >= FIRST_PID && pid < PID_LIMIT && (at == end || !isalnum(*at)) ? pid : 0;
-}
-
-/* Return the possible PID with which a request begins a file or the target of a symbolic link, or 0. */
-static uint32_t written_pid(const struct conn *c, const unsigned char *message, size_t n)
-{
-	struct {
-		struct fuse_in_header in;
-		struct fuse_write_in write;
-	} m = {0};
-	const unsigned char *end = message + n, *after_name;
-	if (c->fuse != FUSE || keeper < 0 || n <= sizeof m.in)
-		return 0;
-	memcpy(&m, message, n < sizeof m ? n : sizeof m);
-	if (!is_guest(&m.in))
-		return 0;
-	if (m.in.opcode == FUSE_SYMLINK && (after_name = memchr(message + sizeof m.in, 0, n - sizeof m.in)))
-		return leading_pid(after_name + 1, end);
-	int begins_file = m.in.opcode == FUSE_WRITE && !m.write.offset && !(m.write.write_flags & FUSE_WRITE_CACHE);
-	return begins_file && n > sizeof m && m.write.size < TOKEN ? leading_pid(message + sizeof m, end) : 0;
-}
-
 /* Return how strictly the request, packets or frames must wait; NO_SIGNAL: not at all. */
 static int must_wait(const struct conn *c, const unsigned char *message, size_t n)
 {
@@ -212,13 +175,9 @@ static uint64_t awaits_release(const struct conn *c, const unsigned char *messag
 int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 {
 	uint64_t unique = awaits_release(c, message, n);
-	uint32_t pid = written_pid(c, message, n);
+	uint64_t pid_ticket = c->fuse == FUSE ? pid_barrier_request(message, n) : 0;
 	int kind = must_wait(c, message, n);
-	if (pid) {
-		named = named && named != pid ? SEVERAL : pid;
-		kind = kind ? kind : POSSIBLE_SIGNAL;
-	}
-	if (!kind && !unique)
+	if (!kind && !unique && !pid_ticket)
 		return 0;
 	struct held *h = malloc(sizeof *h + n), **last = &first;
 	if (!h)
@@ -228,7 +187,7 @@ int output_order_hold(struct conn *c, const unsigned char *message, size_t n)
 	if (kind == SIGNAL)
 		strict = wanted;
 	c->is_held = c->fuse != FUSE;
-	*h = (struct held){NULL, c, kind ? wanted : 0, unique, n};
+	*h = (struct held){NULL, c, kind ? wanted : 0, unique, pid_ticket, n};
 	memcpy(h->message, message, n);
 	while (*last)
 		last = &(*last)->next;
@@ -242,7 +201,8 @@ static struct held **find_next(void)
 {
 	struct held **at = &first;
 	for (struct held *h; (h = *at); at = &h->next)
-		if (h->ticket <= answered && !release_order_precedes(h->unique) && (h == first || release_order_frees_lock(h->unique)))
+		if (h->ticket <= answered && pid_barrier_has_passed(h->pid_ticket) && !release_order_precedes(h->unique) &&
+		    (h == first || release_order_frees_lock(h->unique)))
 			break;
 	return at;
 }

@@ -26,6 +26,8 @@
  *   'U', 'K'  Exempt the connection with that number from release_order.c, or close the descriptor when output would pass that.
  *   'Z'       Exempt the connection with that number from that, and from waiting for writes.
  *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
+ *   'M'       Hold output that names a young child. See pid_barrier_connect for the descriptors.
+ *   'm'       The connection with that number carries such output.
  *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
@@ -66,7 +68,7 @@ struct order {
 };
 
 enum { DESCRIPTORS = 4 };
-enum { BARRIER_EVENT = 1, ORDER_EVENT, SIGNAL_EVENT }; /* the epoll data of those sockets; 0 is the control socket's, and all others point to a connection */
+enum { BARRIER_EVENT = 1, ORDER_EVENT, SIGNAL_EVENT, PID_EVENT }; /* the epoll data of those sockets; 0 is the control socket's, and all others point to a connection */
 enum { PLAIN_EVENT = 1, OFFLOAD_EVENT = 2 }; /* flags in such a pointer */
 
 SSL_CTX *context;
@@ -291,10 +293,12 @@ static int handle_command(void)
 			c->dead = 1;
 		return 1;
 	}
-	if (order.what == 'J' || order.what == 'Z') {
+	if (order.what == 'J' || order.what == 'm' || order.what == 'Z') {
 		struct conn *c = find_conn(order.number);
 		if (c && order.what == 'J')
 			c->carries_replies = 1;
+		else if (c && order.what == 'm')
+			c->carries_output = 1;
 		else if (c)
 			c->ignores_writes = c->ignores_releases = c->again = 1, c->ticket = c->release_mark = 0;
 		return 1;
@@ -359,6 +363,11 @@ static int handle_command(void)
 	if (order.what == 'G' && given == 3) {
 		output_order_connect(fds, order.number);
 		add_socket(fds[0], ORDER_EVENT);
+		return 1;
+	}
+	if (order.what == 'M' && given == 3) {
+		pid_barrier_connect(fds);
+		add_socket(fds[0], PID_EVENT);
 		return 1;
 	}
 	if (order.what == 'V' && given == 2) {
@@ -476,6 +485,10 @@ static void serve(void)
 				signal_order_receive();
 				continue;
 			}
+			if (events[i].data.u64 == PID_EVENT) {
+				pid_barrier_receive();
+				continue;
+			}
 			if (events[i].data.u64 == ORDER_EVENT) {
 				output_order_receive();
 				continue;
@@ -502,6 +515,7 @@ static void serve(void)
 			looked = now_ms(), soon = LOOK_MS;
 			watchdog_check();
 			output_order_check();
+			pid_barrier_check();
 			for (struct conn *c = all; c; c = c->next) {
 				tunnel_report(c, 1);
 				c->again |= c->tls_eof_sent && !c->lasting; /* no event reports that its peer is silent */

@@ -65,6 +65,8 @@ struct conn {
 	uint64_t ticket;          /* nothing new is sent until the barrier (input or output) has reached this ticket; 0: not held */
 	uint64_t signal_ticket;   /* likewise, until the keeper has delivered earlier signals (signal_order.c) */
 	long signal_held_at;      /* since when */
+	uint64_t pid_ticket;      /* likewise, until the children that it names exist at home (pid_barrier.c) */
+	int carries_output;       /* it is one of the keeper's channels */
 	int carries_replies;      /* it is one of the file server's for requests */
 	int ignores_writes;       /* its data never waits for the output barrier */
 	uint64_t release_mark;    /* likewise, until home has freed the locks of the files closed before it (release_order.c) */
@@ -204,6 +206,19 @@ size_t output_order_take(struct conn *c, unsigned char *message); /* that reques
 void output_order_drop(const struct conn *c);              /* the connection is dead */
 void output_order_check(void);                             /* release all if the keeper is silent; call this every few seconds */
 
+/* pid_barrier.c; a ticket of 0 has always passed */
+#ifndef NS_GET_PID_FROM_PIDNS
+#define NS_GET_PID_FROM_PIDNS 0x8004b706
+#define NS_GET_TGID_FROM_PIDNS 0x8004b707
+#endif
+void pid_barrier_connect(const int fds[3]); /* the keeper's socket, the cell's PID namespace, and the shared memory with its ranges */
+void pid_barrier_receive(void);             /* that socket is readable */
+void pid_barrier_check(void);               /* release all if the keeper is silent; call this every few seconds */
+uint64_t pid_barrier_search(const unsigned char *text, size_t n);     /* returns the ticket for which the text must wait */
+uint64_t pid_barrier_request(const unsigned char *message, size_t n); /* likewise for a FUSE request */
+int pid_barrier_has_passed(uint64_t ticket);
+void pid_barrier_output(struct conn *c, const unsigned char *data, size_t n); /* that is about to be sent; hold c if necessary */
+
 /* release_order.c */
 void release_order_request(const unsigned char *message, size_t n); /* it was just read from the device */
 void release_order_drained(void);                  /* the device has no further request */
@@ -324,6 +339,7 @@ int tls_close(struct conn *c);     /* send close_notify; returns as tls_flush */
 enum { FUSE = 1, TUN, QUEUE };
 ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room);
 int tunnel_has_data(const unsigned char *packets, size_t n); /* whether these packets from a TUN device are more than TCP's ACKs */
+uint64_t tunnel_search(const unsigned char *packets, size_t n, size_t most); /* pid_barrier_search for those below most bytes */
 int tunnel_answer(struct conn *c);
 void tunnel_close(struct conn *c); /* close the outgoing sockets; call before closing the queue */
 void tunnel_report(struct conn *c, uint32_t least); /* have the owner drop the forwarded packets, if there are at least that many */

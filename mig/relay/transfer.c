@@ -63,7 +63,7 @@ static void plain_is_full(struct conn *c, int full)
 
 int waits_at_barrier(const struct conn *c)
 {
-	return c->ticket || c->signal_ticket || c->release_mark;
+	return c->ticket || c->signal_ticket || c->pid_ticket || c->release_mark;
 }
 
 int sooner(int a, int b)
@@ -130,6 +130,8 @@ static int read_plain(struct conn *c)
 		c->plain_end = 1;
 	else
 		return offload_has_frames(c);
+	if (n > 0)
+		pid_barrier_output(c, to, n);
 	barrier_input(c);
 	signal_order_input(c);
 	behind_output(c);

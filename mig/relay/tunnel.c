@@ -170,6 +170,18 @@ int tunnel_has_data(const unsigned char *p, size_t n)
 	return 0;
 }
 
+uint64_t tunnel_search(const unsigned char *p, size_t n, size_t most)
+{
+	struct heads h;
+	uint64_t last = 0, ticket;
+	for (; n >= VNET && look(p + VNET, n - VNET, &h) && h.size <= n - VNET; p += VNET + h.size, n -= VNET + h.size) {
+		size_t payload = h.protocol == IPPROTO_UDP ? h.l4 + 8 : h.data;
+		if (h.l4 && h.size < most && (ticket = pid_barrier_search(p + VNET + payload, h.size - payload)))
+			last = ticket;
+	}
+	return last;
+}
+
 /* -- the queue at home -------------------------------------------------------------------------------------------------------- */
 
 /* A verdict needs CAP_NET_ADMIN, so the owner gives it (verdicts.py).  If the report cannot be sent now, the next one covers it. */

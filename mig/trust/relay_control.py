@@ -24,6 +24,7 @@ _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _WRITE_BEHIND, _WRITTEN, _OFFLOAD, _OUTPUT_ORDER = b"O", b"E", b"I", b"G"
 _IGNORE_RELEASES, _RELEASED, _LOCAL_COPIES = b"U", b"K", b"Y"
 _SIGNAL_ORDER, _REPLIES, _IGNORE_BARRIERS = b"V", b"J", b"Z"
+_PID_BARRIER, _OUTPUT = b"M", b"m"
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
 _PACKETS = struct.Struct("=QcBHHxx")
@@ -231,6 +232,19 @@ def order_output(tickets: int, pipes: int, dirty: int, *, is_root: bool) -> None
     """Make our relay hold changes to files while ``pipes`` or ``dirty`` is readable (:mod:`mig.cell.resources.output_order`)."""
     with _lock:
         socket.send_fds(_running().control, [_ORDER.pack(os.getpid() if is_root else 0, _OUTPUT_ORDER)], [tickets, pipes, dirty])
+
+
+def search_pids(tickets: int, namespace: int, ranges: int) -> None:
+    """Make our relay hold output that names a young child (:mod:`mig.cell.children.pid_barrier`). Raises ``OSError``."""
+    with _lock:
+        socket.send_fds(_running().control, [_ORDER.pack(0, _PID_BARRIER)], [tickets, namespace, ranges])  # atomic: a packet
+
+
+def mark_output(ours: socket.socket) -> None:
+    """Make :func:`search_pids` apply to the connection ``ours``."""
+    with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
+        if _relay is not None:
+            _relay.control.send(_ORDER.pack(number_of(ours), _OUTPUT))  # atomic: a packet
 
 
 async def written() -> None:

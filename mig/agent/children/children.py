@@ -15,6 +15,7 @@ from functools import partial
 
 from mig import timeouts, wire
 from mig.agent.children import spawn
+from mig.agent.children.awaited import AwaitedDeputies
 from mig.agent.children.deputies import ChildDeputies
 from mig.agent.children.parent_death import ParentDeath
 from mig.agent.children.reservations import Reservations
@@ -62,6 +63,7 @@ class Children:
         self._warn = warn
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
         self._deputies = ChildDeputies(self, guest.tasks)
+        self._awaited = AwaitedDeputies(deputy, self._deputies, self.update, self.report_and_warn)
         self.signal_clock = self._deputies.clock
         self.signal_clock.on_collected = self._on_collected
         self._holding: KeeperLink | None = None
@@ -226,8 +228,8 @@ class Children:
                     self._on_scan(k.epoch, scan)
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
-            case children.Show():
-                self._guest.tasks.spawn(self._show(k))
+            case children.Show(pids=named):
+                self._guest.tasks.spawn(self._show(k, self.pids() if named is None else named))
             case ParentDeathSignal(sig=sig):
                 if 0 <= sig < signal.NSIG and k.epoch == self._guest.life.epoch:
                     self.parent_death.set_signal(sig)
@@ -235,8 +237,8 @@ class Children:
                 return False
         return True
 
-    async def _show(self, k: KeeperLink) -> None:
-        await self.update()
+    async def _show(self, k: KeeperLink, pids: list[int]) -> None:
+        await self._awaited.wait(pids)
         self._keepers.send_to(k, children.Shown())
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:

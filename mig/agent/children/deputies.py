@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
 from mig import timeouts
@@ -110,7 +110,11 @@ class ChildDeputies:
     @property
     def has_work(self) -> bool:
         """Whether a process is about to get a deputy."""
-        return bool(self.processes.keys() - self._children.keys() - self._lent.keys() - self._killed - self._retry_at.keys())
+        return bool(self.lacking(self.processes))
+
+    def lacking(self, pids: Iterable[int]) -> set[int]:
+        """Return those of ``pids`` that are about to get a deputy."""
+        return (self.processes.keys() & pids) - self._children.keys() - self._lent.keys() - self._killed - self._retry_at.keys()
 
     def shown(self) -> list[tuple[int, str]]:
         """Return the PID and name of each deputy. A lent one counts, or omdiscd would kill it if the split's agent died."""

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from functools import partial
 
 from mig import wire
@@ -53,8 +53,7 @@ class ProcessReporter:
     def __init__(self, facts: ProcessFacts, tasks: Tasks) -> None:
         self.pid_range: PidRange | None = None
         """The range that the cell allocates from."""
-        self._previous_range: PidRange | None = None
-        self.has_started = asyncio.Event()
+        self._has_started = asyncio.Event()
         self._init_end: socket.socket | None = None
         self.covered: set[int] = set()
         """See :class:`mig.messages.children.Covered`."""
@@ -106,7 +105,7 @@ class ProcessReporter:
         self, guest: Guest, tell: Callable[[Message], Awaitable[None]], is_held: Callable[[], bool], order: OutputOrder | None
     ) -> None:
         """Begin to serve the running guest. ``is_held``: whether CRIU may be at work in it, or it has left."""
-        self.has_started.set()
+        self._has_started.set()
         if self._link is not None:
             self._running, self._order = (guest, tell, is_held), order
             asyncio.get_running_loop().add_reader(self._link, self._read_init)
@@ -142,10 +141,20 @@ class ProcessReporter:
         """Report all processes now, however young."""
         await self._scan(everything=True)
 
-    def lacks_deputy(self, pid: int) -> bool:
-        """Return whether ``pid`` is a child that was forked in this cell, and is not known to have a deputy."""
-        is_ours = any(r is not None and r.has(pid) for r in (self.pid_range, self._previous_range))
-        return is_ours and pid not in self.covered and self.find(pid) is not None
+    async def report(self, pids: Collection[int] | None) -> set[int]:
+        """Report these children and their ancestors now, even during a dump, and return those that are alive. None stands for all."""
+        await self._has_started.wait()
+        numbers = self._running[0].numbers() if self._running is not None else {}
+        named = {here: pid for here, pid in numbers.items() if pid != self._facts.pid and (pids is None or pid in pids)}
+        lineage: set[int] = set()
+        for here in named:
+            with contextlib.suppress(ProcessLookupError):
+                while here in numbers and numbers[here] not in lineage:
+                    lineage.add(numbers[here])
+                    here = procfs.stat(here).ppid
+        if lineage:
+            await self._scan(everything=False, urgent=lineage)
+        return set(named.values())
 
     def repeat(self, pid: int) -> None:
         """Have the next scan that begins report process ``pid``, even if it has not changed."""
@@ -172,7 +181,7 @@ class ProcessReporter:
         self._overrun |= self._cursor.overrun
         self.on_forks(self._cursor.highest - self._cursor.first)
         if (new := self._offered.pop(self._cursor.first, None)) is not None:
-            self._previous_range, self.pid_range, self._ask_after = self.pid_range, new, 0.0
+            self.pid_range, self._ask_after = new, 0.0
         self._renew()
         self._due.set()
 
@@ -192,30 +201,37 @@ class ProcessReporter:
 
     # -- the scan --------------------------------------------------------------------------------------------------------------
 
-    async def _scan(self, *, everything: bool) -> bool:
-        """Scan once and report any change; return whether the next scan should follow soon."""
+    async def _scan(self, *, everything: bool, urgent: Collection[int] = ()) -> bool:
+        """Scan once and report any change; return whether the next scan should follow soon.
+
+        ``urgent`` processes are reported however young. While the guest is held nothing else is, because CRIU stops and kills processes.
+        """
         if self._running is None:
             return False
         guest, tell, is_held = self._running
         async with self._scanning:
-            own, cursor = self.pid_range, self._cursor
-            if own is None or is_held():
+            own, cursor, was_held = self.pid_range, self._cursor, is_held()
+            if own is None or (was_held and not urgent):
                 return False
             members, serial = guest.pids(), self.serial
             repeated, self._to_repeat = self._to_repeat, set()
-            scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or not own.has(pid))
+            scan = await asyncio.to_thread(self._scanner.scan, set(members), lambda pid: everything or pid in urgent or not own.has(pid))
             found, has_young = scan.processes, scan.has_young
             repeated.update(scan.stopped_again)  # home has heard of the SIGCONT, but learns of a SIGSTOP only from a report
-            if is_held():
+            if was_held or is_held():
                 self._to_repeat |= repeated
-                return True
-            now = {p.pid: p for p in found.values()}
-            self._host_pids = {p.pid: here for here, p in found.items()}
-            self._watch_exits(set(found))
-            if guest.has_root and (root := now.get(self._facts.pid)) is not None:
-                self.on_root_name(os.fsdecode(root.comm))
-            if not everything:
-                now |= self._delay(now, repeated)
+                if not urgent:
+                    return True
+                now = {p.pid: dataclasses.replace(p, stopped=False) for p in found.values() if p.pid in urgent} | self._sent
+                repeated, serial = set(), -1
+            else:
+                now = {p.pid: p for p in found.values()}
+                self._host_pids = {p.pid: here for here, p in found.items()}
+                self._watch_exits(set(found))
+                if guest.has_root and (root := now.get(self._facts.pid)) is not None:
+                    self.on_root_name(os.fsdecode(root.comm))
+                if not everything:
+                    now |= self._delay(now, repeated)
             position = cursor.first, cursor.highest // _PID_STEP
             has_changed = now != self._sent or not repeated.isdisjoint(now)
             if has_changed or self._overrun or position != self._sent_cursor:

@@ -20,7 +20,7 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from mig import timeouts
@@ -41,7 +41,7 @@ BRIEF_S = 5.0
 _MAX_HELD = 8
 """The most segments of one pipe that wait. Each takes a round trip, which a guest that alternates between two pipes would outrun."""
 _HEARTBEAT_S = 0.5
-_NO_TICKET, _BRIEF, _PID_SHIFT = bytes(8), 1 << 63, 40
+_NO_TICKET, _BRIEF = bytes(8), 1 << 63
 
 
 class _Pipe:
@@ -102,8 +102,6 @@ class OutputOrder:
         self.killed_parts = KilledParts(self._unread)
         self.port_barrier: Callable[[], asyncio.Future[None] | None] = lambda: None
         """The part of :meth:`barrier` that applies to the shared outputs too."""
-        self.before_pid_write: Callable[[int], Awaitable[None]] | None = None
-        """What a write that begins a file with this number waits for."""
         self._relay, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         with theirs:
             relay_control.order_output(theirs.fileno(), self._unread.fileno(), self._dirty, is_root=is_root)
@@ -299,11 +297,9 @@ class OutputOrder:
                 if ticket == _NO_TICKET:
                     self._warn("its host did not send it in time")
                     continue
-                bits = int.from_bytes(ticket, sys.byteorder)
-                output, pid = self.barrier(is_strict=not bits & _BRIEF), (bits & ~_BRIEF) >> _PID_SHIFT
-                deputy = self._tasks.spawn(self.before_pid_write(pid)) if pid and self.before_pid_write is not None else None
+                output = self.barrier(is_strict=not int.from_bytes(ticket, sys.byteorder) & _BRIEF)
                 parts = self._tasks.spawn(self.wait_for_killed_parts()) if self.killed_parts.exist else None
-                waits = {wait for wait in (output, parts, deputy) if wait is not None}
+                waits = {wait for wait in (output, parts) if wait is not None}
                 while waits and (waits := (await asyncio.wait(waits, timeout=_HEARTBEAT_S))[1]):
                     await loop.sock_sendall(self._relay, _NO_TICKET)
                 if not self._undelivered() and self.port_barrier() is None:
