@@ -35,7 +35,7 @@ class AtHome:
         self._told: set[str] = set()
 
     def check_sends(self) -> None:
-        """Warn of the datagrams that the relay could not send (``not_sent`` in ``tunnel.c``)."""
+        """Warn of the datagrams that the relay could not send (``not_sent`` in ``tunnel_out.c``)."""
         for error, port, address in relay_control.take_failed_sends():
             to = f"{address} port {port}" if port else address
             if error in _FULL:

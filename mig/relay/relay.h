@@ -87,7 +87,13 @@ extern int control; /* the socket to the owner; -1 once that has closed it */
 /* certificate.c */
 void make_certificate(const char *path);
 
+/* commands.c */
+int command_receive(void); /* execute one command; returns 0 if the owner has closed the control socket */
+
 /* relay.c */
+enum { BARRIER_EVENT = 1, ORDER_EVENT, SIGNAL_EVENT, PID_EVENT, SOCKET_EVENTS }; /* epoll data; 0 is the control socket's */
+void add_socket(int fd, uint64_t event); /* add a socket to the owner or its file server to the epoll set */
+void signal_eventfd(int fd);             /* and close it */
 _Noreturn void die(const char *what);
 int resize_buffer(struct buffer *b, size_t size);
 void add(int fd, struct conn *c);     /* add fd to the epoll set */

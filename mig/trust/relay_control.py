@@ -1,4 +1,4 @@
-"""This process's relay (``mig/relay/relay.c``): its start and end, and the commands on its control socket."""
+"""This process's relay (``mig/relay/relay.c``): its start and end, and the commands on its control socket (``commands.c``)."""
 
 from __future__ import annotations
 
