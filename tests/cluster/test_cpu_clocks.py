@@ -88,6 +88,19 @@ def test_a_program_that_reads_it_in_every_run_gets_only_an_event(lab: Any) -> No
     assert [e["reason"].endswith("mosps has the total") for e in lab.events("n1", kind="cpu time", pid=pid)] == [True]
 
 
+@pytest.mark.long
+def test_so_does_lammps(lab: Any) -> None:
+    atoms = "lattice fcc 0.84\nregion b block 0 6 0 6 0 6\ncreate_box 1 b\ncreate_atoms 1 box\nmass 1 1.0\n"
+    steps = 'label again\nrun 100\nif "$(is_file(/var/tmp/moved-lmp)) == 0" then "jump SELF again"\nrun 1'
+    lab.run("n1", "cat > /var/tmp/melt.in", 1000, input=f"{atoms}pair_style lj/cut 2.5\npair_coeff 1 1 1.0 1.0\n{steps}\n", check=True)
+    pid = lab.spawn("n1", ["lmp", "-in", "/var/tmp/melt.in", "-log", "none", "-screen", "none"], 1000)
+    lab.wait_for(lambda: int(lab.path("n1", f"/proc/{pid}/stat").read_text().split()[13]) > 150, "it has worked")
+    migrate(lab, pid, "n2")
+    lab.run("n1", "touch /var/tmp/moved-lmp", 1000, check=True)
+    (end,) = lab.wait_for(lambda: lab.events("n1", kind="end", pid=pid), "it has ended")
+    assert (end["status"], lab.output("n1", pid), len(lab.events("n1", kind="cpu time", pid=pid))) == (0, "", 1)
+
+
 TIMED = f"import os, time\n{WORK}\nprint('worked', flush=True)\nwhile not os.path.isdir('/.cell'): time.sleep(0.01)"
 
 

@@ -32,7 +32,7 @@ PROGRAMS = {
     "sort": "sort -n -S 1M numbers | xz -3 > out/sorted.xz; xz -t out/sorted.xz; cat out/sorted.xz",
     "shm": 'd=$(mktemp -d -p /dev/shm); split -l 20000 numbers "$d/"; gzip -n "$d"/*; zcat "$d"/*; rm -r "$d"',
     "prodigal": "prodigal -q -i genome.fa -f gff -o out/genes.gff; cat out/genes.gff",
-    "lammps": "MOSRUN_IGNORE_CPU_TIME=1 lmp -in melt.in -log none -screen none; cat out/melt.dump",
+    "lammps": "lmp -in melt.in -log none -screen none; cat out/melt.dump",
     "sqlite": """sqlite3 out/rows.db 'create table if not exists rounds(n); drop table if exists t; create table t(a, b)' \
         '.separator " "' '.import numbers t' 'create index i on t(a)' 'insert into rounds values (1)' \
         "select sum(a * b), (select count(*) from rounds) - $round from t" 'pragma integrity_check'""",

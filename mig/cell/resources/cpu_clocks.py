@@ -30,8 +30,10 @@ _READINGS = {
     "times": "tbuf != 0",
 }
 """The filters of the calls. The ID of a certain thread's or process's clock is negative, and the field is the unsigned register."""
-_ROUTINE = re.compile(r"cc1|cc1plus|f951|lto1|(.*-gnu-)?(as|ld\.bfd)|bash|zsh|java|ffmpeg|zstd|(magick|convert|mogrify)-im\d.*|magick")
-"""Programs that read it in every run, for statistics that they do not show. The keyword ``time`` of bash has its own check."""
+_ROUTINE = re.compile(
+    r"cc1|cc1plus|f951|lto1|(.*-gnu-)?(as|ld\.bfd)|bash|zsh|java|ffmpeg|zstd|(magick|convert|mogrify)-im\d.*|magick|lmp(_.*)?"
+)
+"""Programs that read it in every run, only for statistics. The keyword ``time`` of bash has its own check."""
 _EXITED = FileNotFoundError, ProcessLookupError
 _LIMIT = re.compile(r"^Max cpu time +(\d+)", re.M)
 
