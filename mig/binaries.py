@@ -35,8 +35,9 @@ SOURCES = {
         *(f"relay/{f}.c" for f in ("reconnect", "record_locks", "release_order", "resume", "stream", "transfer", "tunnel", "watchdog")),
         *("relay/early_readdir.c", "relay/entries.c", "relay/file_readahead.c", "relay/local_copies.c", "relay/reopen.c", "relay/xattrs.c"),
         *("relay/bulk_writes.c", "relay/outstanding.c", "relay/own_blocks.c", "relay/queue.c", "relay/sequential_reads.c", "relay/statx.c"),
-        *("relay/commands.c", "relay/idle_handles.c", "relay/pid_barrier.c", "relay/signal_order.c", "relay/tunnel_out.c", "relay/tunnel.h"),
-        *("relay/relay.h", "relay/behind.h", "relay/fuse.h", "relay/pipe_thread.h", "relay/resume.h", "relay/shared.h", "trust/tls.h"),
+        *("relay/commands.c", "relay/idle_handles.c", "relay/pid_barrier.c", "relay/signal_order.c", "relay/tunnel_out.c"),
+        *(f"relay/{f}.h" for f in ("relay", "behind", "fuse", "pipe_thread", "resume", "shared", "tunnel")),
+        "trust/tls.h",
     ),
 }
 """Maps each file in libexec to its sources in the package ``mig``. Only the ``.c`` files are passed to the compiler."""

@@ -274,6 +274,7 @@ class ProcessFacts(Mapped):
     groups: list[int] | None = None  # supplementary ones, if all processes have the same user and groups, not root's
     rights: Rights = field(default_factory=Rights)
     hostname: str = ""
+    domainname: str = ""  # of NIS; "": an older version does not tell
     rss: int = 0  # bytes, private and shared memory of the tree
     cpu_s: float = 0.0
     age_s: float = 0.0

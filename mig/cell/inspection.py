@@ -103,7 +103,7 @@ async def look(keeper: Host) -> ProcessFacts:
             e.mirrored, e.two_way, e.paged = home.mirrored, home.two_way, home.paged
     pid, ppid = (then.pid, then.ppid if keeper.guest.has_parent else 1) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
-        now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
+        now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, domainname=then.domainname, ppid=ppid,
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
         semaphores=then.semaphores, may_signal=then.may_signal, **keeper.withheld.whole(now),
     )  # fmt: skip

@@ -36,7 +36,7 @@ from mig.trust import direct, links
 
 log = logging.getLogger(__name__)
 
-_HOMES = ("pid", "uid", "gid", "uids", "gids", "groups", "rights", "privileges", "hostname")
+_HOMES = ("pid", "uid", "gid", "uids", "gids", "groups", "rights", "privileges", "hostname", "domainname")
 """The process facts for which home's values override those that the host sends."""
 _AT_ONCE = 256
 """Blocks of fingerprints in one message: 2 MiB."""

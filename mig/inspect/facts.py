@@ -23,7 +23,7 @@ from mig.inspect.outer_terminals import count, outer_terminals
 from mig.inspect.outside_holders import PAGERS, OutsideHolders, has_shared_state
 from mig.inspect.reasons import cannot_move, sentences
 from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
-from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
+from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files, uts
 from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile, twin_key
 from mig.os_errors import suppress_unless_shortage
 from mig.sandbox.confinement import Arrived
@@ -113,6 +113,7 @@ def _inspect(
         groups=rights.common_groups(status),
         rights=has,
         hostname="" if guest else os.uname().nodename,
+        domainname="" if guest else uts.domain_name(),
         rss=sum(_memory(s.fields) for s in status),
         cpu_s=procfs.cpu_s_of(outer),
         age_s=time.clock_gettime(time.CLOCK_BOOTTIME) - st.start / TICKS,

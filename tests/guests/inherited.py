@@ -33,6 +33,7 @@ def main():
     state |= {name: (OWN / name).read_bytes().hex() for name in ("cmdline", "environ", "coredump_filter", "loginuid")}
     state |= {
         "cwd": os.getcwd(), "descriptors": descriptors(), "policy": os.sched_getscheduler(0), "nice": os.nice(0),
+        "names": [os.uname().nodename, Path("/proc/sys/kernel/domainname").read_text()],
         "io": ctypes.CDLL(None).syscall(252, 1, 0), "alarm": bool(signal.alarm(0)),
         "leads": [os.getpgrp() == os.getpid(), os.getsid(0) == os.getpid()], "is_orphan": os.getppid() == 1,
     }  # fmt: skip

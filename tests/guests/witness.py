@@ -20,9 +20,9 @@ STATUS = """Name Umask Tgid Pid PPid TracerPid Uid Gid Groups NSpid NSpgid NSsid
 CapAmb NoNewPrivs Seccomp THP_enabled Cpus_allowed_list Mems_allowed_list Speculation_Store_Bypass"""
 OWN_FILES = "cmdline comm environ limits cgroup oom_score_adj coredump_filter personality loginuid sessionid uid_map gid_map timerslack_ns"
 SYSTEM_FILES = """/etc/hostname /etc/machine-id /proc/version /proc/sys/kernel/hostname /proc/sys/kernel/random/boot_id
-/proc/sys/kernel/pid_max /proc/sys/kernel/shmmax /proc/sys/fs/nr_open /proc/sys/net/core/somaxconn /proc/sys/net/ipv4/ip_local_port_range
-/proc/sys/net/ipv4/tcp_keepalive_time /sys/devices/system/cpu/online /sys/kernel/mm/transparent_hugepage/defrag
-/sys/class/net/lo/mtu /sys/class/net/eth0/address"""
+/proc/sys/kernel/domainname /proc/sys/kernel/pid_max /proc/sys/kernel/shmmax /proc/sys/fs/nr_open /proc/sys/net/core/somaxconn
+/proc/sys/net/ipv4/ip_local_port_range /proc/sys/net/ipv4/tcp_keepalive_time /sys/devices/system/cpu/online
+/sys/kernel/mm/transparent_hugepage/defrag /sys/class/net/lo/mtu /sys/class/net/eth0/address"""
 CLOCKS = {"realtime": 0, "monotonic": 1, "monotonic_raw": 4, "monotonic_coarse": 6, "boottime": 7, "tai": 11}
 libc = ctypes.CDLL(None, use_errno=True)
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import subprocess
 import threading
 from concurrent.futures import Future, wait
@@ -17,7 +16,7 @@ from mig import paths, timeouts
 from mig.cell.namespaces import ancestors, mounts, terminal
 from mig.cell.namespaces.program import Duties
 from mig.cell.namespaces.spec import CellError, CellSpec
-from mig.kernel import clocks, libc, portable
+from mig.kernel import clocks, libc, portable, uts
 from mig.pids.registry import pid_max
 
 _PROC = "proc"
@@ -80,8 +79,7 @@ def _mount_inside(spec: CellSpec, pidfd: int, guest: Path) -> dict[int, int]:
         libc.setns(pidfd, libc.CLONE_NEWNS | libc.CLONE_NEWUTS | libc.CLONE_NEWIPC)
     finally:
         os.close(pidfd)
-    if spec.facts.hostname:
-        socket.sethostname(spec.facts.hostname)
+    uts.set_names(spec.facts.hostname, spec.facts.domainname)
     root, masters = mounts.mount_remote(spec, guest, proc=spec.work / _PROC), {}
     with contextlib.ExitStack() as on_failure:
         for tty in spec.terminals:

@@ -36,7 +36,7 @@ from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import imports
 from mig.criu.session import Worker
-from mig.kernel import clocks, libc, portable
+from mig.kernel import clocks, libc, portable, uts
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as messages
@@ -137,8 +137,8 @@ class Init:
         spec = self.spec
         processes.ignore_signals()
         self.step = "mounts"
-        if spec.mode == "remote" and spec.facts.hostname:
-            socket.sethostname(spec.facts.hostname)
+        if spec.mode == "remote":
+            uts.set_names(spec.facts.hostname, spec.facts.domainname)
         self.root = mounts.mount_all(spec, self.guest_cgroup)
         self.step = "sandbox"
         self.sandbox = sandbox.create(spec, self.root)

@@ -120,8 +120,8 @@ class Survey:
         if now.uids != [then.uid] and now.uids != then.uids:
             reasons.append(f"{now.comm} ({now.pid}) runs as a different user from its guest")
         return dataclasses.replace(
-            now, boot=then.boot, hostname=then.hostname, device=keeper.prepared.device, uses=keeper.used(), reasons=reasons,
-            **keeper.withheld.whole(now),
+            now, boot=then.boot, hostname=then.hostname, domainname=then.domainname, device=keeper.prepared.device, uses=keeper.used(),
+            reasons=reasons, **keeper.withheld.whole(now),
         )  # fmt: skip
 
     def _scene(self, locked: set[int]) -> Scene:

@@ -22,7 +22,7 @@ from typing import NoReturn
 import omtools
 from mig import config_sources, paths
 from mig.errors import MigError
-from mig.kernel import fullio, libc
+from mig.kernel import fullio, libc, uts
 from mig.kernel.fullio import write_all
 from omtools.moslab import init, limits
 from omtools.moslab.lab import Lab, Node
@@ -99,7 +99,7 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
             write_all(report, f"pid {pid}\n".encode())
             os._exit(0)
         os.setsid()
-        socket.sethostname(node.name)
+        uts.set_names(node.name, f"{node.name}-domain")
         if disk is not None:
             _hide(lab.hidden, directory / "upper")
         inherited = {name for name in os.listdir("/tmp") if f"/tmp/{name}" not in lab.hidden}
