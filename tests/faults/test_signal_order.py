@@ -62,6 +62,21 @@ def test_the_shells_deputy_stalls(lab: Any) -> None:
         assert (s.end(), s.last_words()) == (0, "")
 
 
+def test_a_child_that_gets_its_deputy_while_the_signal_is_on_its_way(lab: Any) -> None:
+    """That deputy has missed the signal, but its process must not."""
+    script = "exec 3<&0; (sleep 603; (read x <&3); :) & wait"
+    with servant(lab) as s:
+        s.move("n2")
+        shell = s.ask(f"(p := subprocess.Popen(['sh', '-c', {script!r}], stdin=-1, stdout=-1, stderr=-3, process_group=0)).pid")
+        lab.wait_for(lambda: lab.run(HOME, f"pgrep -g {shell} -x sleep").stdout, "home shows all")
+        with stalled(lab, HOME, shell):
+            lab.run(HOME, f"kill -- -{shell}", check=True)
+            lab.run("n2", ["pkill", "-xf", "sleep 603"], check=True)  # anything from home would wait for the signal
+            lab.wait_for(lambda: lab.run(HOME, f"pgrep -c -g {shell} -x sh").stdout == "3\n", "the new child has a deputy")
+        assert s.ask("select.select([p.stdout], [], [], 20)[0] and p.stdout.read(), p.wait()") == (b"", -15)
+        assert (s.end(), s.last_words()) == (0, "")
+
+
 def test_a_deputy_that_never_reports_causes_a_warning(lab: Any) -> None:
     with servant(lab) as s:
         s.move("n2")

@@ -75,7 +75,7 @@ class Children:
         self._scanning_epochs: set[int] = set()
         """The epochs whose keepers scan; a keeper of an older version does not."""
         self._covered: tuple[int, list[int]] = 0, []
-        self._created = 0  # deputies, as of ``_covered``
+        self._joined = 0  # as of ``_covered``
         self._queued: list[ChildSignal] = []
         self._depths: dict[int, int] = {}
         """The number of ancestors of each process whose signal is queued, or may be repeated after a restart."""
@@ -135,7 +135,7 @@ class Children:
         """Tell the keeper which processes have deputies. One that was killed counts until its signal is sent."""
         epoch, waiting = self._guest.life.epoch, {m.pid for m in self._queued}.intersection(self._covered[1])
         if epoch == self._epoch or (self._can_send and not self._is_restarted):  # a restart revives processes that have no deputy
-            self._created = self._deputies.created
+            self._joined = self._deputies.joined
             monitor = [MONITOR] if self._deputies.script_monitor.deputy is not None else []
             before, self._covered = self._covered, (epoch, sorted(waiting.union(self._deputies.covered(), monitor)))
             if self._covered != before:
@@ -412,7 +412,11 @@ class Children:
     @property
     def has_queued_signals(self) -> bool:
         """Whether a signal waits for the reports of other deputies."""
-        return self._can_send and bool(self._queued or self.signal_clock.has_waiting)
+        return self._can_send and self.has_unsent_signals()
+
+    def has_unsent_signals(self) -> bool:
+        """See :class:`mig.agent.children.deputies.Owner`."""
+        return bool(self._queued or self.signal_clock.has_waiting)
 
     @property
     def _can_send(self) -> bool:
@@ -455,7 +459,7 @@ class Children:
     def send_signal(self, m: home.Signal | ChildSignal) -> None:
         """Send a signal for any process of the guest to the present keeper, and warn if that will drop its value."""
         self.parent_death.report_exit()  # a signal must not overtake an exit that has come before it
-        if self._covered[0] != self._guest.life.epoch or self._deputies.created != self._created:
+        if self._covered[0] != self._guest.life.epoch or self._deputies.joined != self._joined:
             self._send_covered()  # or the keeper would not recognize a signal to a group
         is_older = (k := self._keepers.current) is not None and not k.delivers_origins
         if is_older and m.origin is not None and m.origin.value:

@@ -10,11 +10,11 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Protocol
 
 from mig import timeouts
-from mig.agent.children import spawn
+from mig.agent.children import coverage, spawn
 from mig.agent.children.group_monitor import GroupMonitor, ScriptMonitor
 from mig.agent.children.signal_clock import SignalClock
 from mig.agent.deputy_link import DeputyLink
@@ -31,6 +31,7 @@ MAX_DEPUTIES = 4096
 _BUSY_PID_S = 2.0
 """How long a PID may be occupied at home, by an exiting process for example, before it counts as another's."""
 _RETRY_S = 10.0
+_COVER_TRIES, _COVER_POLL_S = 10, 0.001
 
 
 class Owner(Protocol):
@@ -44,6 +45,9 @@ class Owner(Protocol):
 
     def is_scanned(self, pid: int) -> bool:
         """Return whether the latest scan shows the effect of each SIGSTOP and SIGCONT that was sent for the process."""
+
+    def has_unsent_signals(self) -> bool:
+        """Return whether a deputy has reported a signal that the keeper has not been sent."""
 
     def forward(self, m: ChildSignal) -> None:
         """Pass a signal on to the guest."""
@@ -59,6 +63,8 @@ class _Child:
         self.process, self.deputy, self.pid = process, deputy, deputy.deputy.pid
         self.created_ns = time.monotonic_ns()
         self.last_report: Process | None = None
+        self.covered_group = -1
+        """The process group at home in which the deputy is covered (:mod:`mig.agent.children.coverage`)."""
         self.awaits_group = False
         """Whether the process has joined a group that does not exist at home yet."""
         self.is_stopped = False
@@ -72,8 +78,8 @@ class ChildDeputies:
         self.clock = SignalClock(self._links, tasks)
         self.processes: dict[int, Process] = {}
         self.root: Process | None = None
-        self.created = 0
-        """How many deputies have been created."""
+        self.joined = 0
+        """How often a deputy has become covered."""
         self._owner = owner
         self._children: dict[int, _Child] = {}
         self._ending: set[DeputyLink] = set()
@@ -122,13 +128,23 @@ class ChildDeputies:
         return sorted((child.pid, os.fsdecode(child.process.comm[:15])) for child in everyone)
 
     def covered(self) -> list[int]:
-        """Return the processes whose deputy is in the right process group."""
-        found = []
-        for pid, child in self._children.items():
-            with contextlib.suppress(ProcessLookupError):
-                if os.getpgid(child.pid) == self._group_at_home(child.process):
-                    found.append(pid)
-        return sorted(found)
+        """Return the processes whose deputy gets all signals for their process group that the keeper has yet to hear of."""
+        return sorted(pid for pid, child in self._children.items() if child.covered_group == self._group_at_home(child.process))
+
+    def _members(self, group: int) -> Iterator[DeputyLink]:
+        if group == self.root_group:
+            yield from filter(None, (self._owner.root(), self.script_monitor.deputy))
+        yield from (child.deputy for child in self._children.values() if child.covered_group == group)
+
+    def _cover(self, child: _Child) -> bool:
+        """Cover a deputy if it is in the right group. Return False if that must wait for a signal."""
+        with contextlib.suppress(ProcessLookupError):
+            if child.covered_group != (group := self._group_at_home(child.process)) and os.getpgid(child.pid) == group:
+                if not coverage.may_join(self._members(group), self._owner.has_unsent_signals):
+                    return False
+                child.covered_group = group
+                self.joined += 1
+        return True
 
     def living(self) -> list[DeputyLink]:
         """Return the deputies that have not been killed and are not stopped, those in the root's process group first."""
@@ -218,6 +234,10 @@ class ChildDeputies:
                 self._end(self._children.pop(pid).deputy)
             elif not child.deputy.is_watched:  # last: a deputy with an unread order creates no other
                 self._owner.watch(child.deputy)
+        uncovered = list(self._children.values())
+        for _ in range(_COVER_TRIES):  # a witness is often still busy with a creation
+            if uncovered := [child for child in uncovered if not self._cover(child)]:
+                await asyncio.sleep(_COVER_POLL_S)
 
     def mirror_stops(self) -> None:
         """Stop or continue each deputy as its process, and forward the SIGSTOPs that deputies have got."""
@@ -298,8 +318,8 @@ class ChildDeputies:
             self._owner.report(f"another process at home has the PID of its child {p.pid}, which is shown as {made.pid}")
         with contextlib.suppress(ProcessLookupError):
             deputy = self._link(made, lambda s: self._on_signal(p.pid, s), lambda d: self._on_exit(p.pid, d))
-            self._children[p.pid] = _Child(p, deputy)
-            self.created += 1
+            self._children[p.pid] = child = _Child(p, deputy)
+            self._cover(child)
 
     def _is_waiting_for_parent(self, p: Process) -> bool:
         lacks_deputy = p.ppid in self.processes and p.ppid not in self._children
