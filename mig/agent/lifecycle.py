@@ -367,7 +367,8 @@ class Life(NamedTuple):
             todo.append(AnswerMove())  # the source died after the guest had arrived
         if life.state is State.ACTIVE and life.epoch and life.epoch not in life.keepers and not life.awaits_next_keeper:
             how = "died right after its arrival" if isinstance(event, Arrived) else "exited unexpectedly"
-            life, more = life._lose(f"its keeper on {life.host} {how}", has_checkpoint)
+            why = f"its host {life.host} is down or unreachable" if life.is_host_dead else f"its keeper on {life.host} {how}"
+            life, more = life._lose(why, has_checkpoint)
             todo += more
         if life.can_signal and not (self.can_signal and self.epoch == life.epoch):
             todo.append(SendSignals())

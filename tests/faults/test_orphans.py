@@ -21,7 +21,9 @@ def test_a_short_one(own_lab: Callable[..., LabUnderTest], programs: Guests) -> 
     job.move("n2")
     lab.cut(HOME)
     job.until(job.gone, "both ends give it up")
-    assert events(lab, job, "lost") and events(lab, job, "lost", "n2")
+    (lost,) = lab.wait_for(lambda: events(lab, job, "lost"), "home reports it")
+    assert "its host n2 is down or unreachable" in str(lost["reason"])
+    lab.wait_for(lambda: events(lab, job, "lost", "n2"), "so does the host, which kills it first and then asks for home once more")
     nothing_left(lab)
 
 

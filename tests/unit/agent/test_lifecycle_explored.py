@@ -180,3 +180,8 @@ def test_a_guest_whose_source_dies_lives_if_the_next_cell_reports_it() -> None:
         assert not todo
     assert life.handle(lc.Arrived(2, "n3"), has_checkpoint=False)[1] == [lc.AnswerMove(), lc.SendSignals()]
     assert life.handle(lc.KeeperGone(2), has_checkpoint=False)[1][-1] == lc.ReportLoss("its keeper on n2 exited unexpectedly")
+
+
+def test_a_loss_after_an_outage_is_not_blamed_on_the_keeper() -> None:
+    life, _ = Life(epoch=1, host="n2", keepers=frozenset({1})).handle(lc.HostReported("dead"), has_checkpoint=False)
+    assert life.handle(lc.KeeperGone(1), has_checkpoint=False)[1][-1] == lc.ReportLoss("its host n2 is down or unreachable")
