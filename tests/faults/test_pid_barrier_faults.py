@@ -1,4 +1,4 @@
-"""A young child has its deputy before its PID file exists, also while no ordinary scan could give it one."""
+"""A young child has its deputy before its PID file exists, also while no ordinary scan could give it one; or else a warning."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.faults.conftest import Faults
+from tests.faults.conftest import HOME, Faults
 from tests.support.lab.helpers import Servant, migrate, servant
 from tests.support.lab.split import child, parent
+from tests.support.lab.stalls import row, stalled
 
 pytestmark = pytest.mark.thorough
 
 LOCKER = "touch {0}.begun; echo pid=$$ >{0}.new; mv {0}.new {0}; while [ -e {0} ]; do sleep 0.1; done; rm {0}.begun"
+STALE = "it has told a child's PID before that child existed at home ({})"
 
 
 def watch(at_home: Servant, lock: str) -> None:
@@ -57,3 +59,26 @@ def test_while_another_child_is_split_off(lab: LabUnderTest, faults: Faults) -> 
         moved.result()
         assert (at_home.answer(), status) == (True, 0)
         assert guest.ask(f"ask({pid}, '1 + 1')") == 2
+
+
+def test_a_deputy_that_cannot_be_created_causes_a_warning(lab: LabUnderTest) -> None:
+    with servant(lab) as guest:
+        guest.move("n2")
+        with stalled(lab, HOME, guest.pid):  # so it cannot fork one
+            guest.ask("(child := subprocess.Popen(['sleep', '600'])).pid")
+        guest.do("child.kill(); child.wait()")
+        assert guest.end() == 0 and STALE.format("its deputy could not be created in time") in guest.last_words()
+
+
+@pytest.mark.long
+def test_so_does_a_keeper_that_does_not_respond(lab: LabUnderTest) -> None:
+    with servant(lab) as guest:
+        guest.move("n2")
+        lock = f"/var/tmp/lock-{guest.pid}"
+        guest.do(f"child = subprocess.Popen(['sh', '-c', 'sleep 603; sh -c \"echo \\\\$\\\\$ >{lock}\"'], stderr=-3)")
+        lab.wait_for(lambda: lab.run("n2", ["pgrep", "-xf", "sleep 603"]).stdout, "the child waits")
+        with stalled(lab, "n2", row(lab, "n2", guest.pid)["helper"]):
+            lab.run("n2", ["pkill", "-xf", "sleep 603"], check=True)
+            lab.wait_for(lambda: lab.path(HOME, lock).exists() and lab.path(HOME, lock).read_text(), "the relay gives up")
+        assert guest.ask("child.wait()") == 0
+        assert guest.end() == 0 and STALE.format("its host did not respond in time") in guest.last_words()
