@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import heapq
 import os
 import stat
 from collections import deque
@@ -80,8 +81,8 @@ class Scanner:
         self.used, self._near, self.user = used, near, user
         self.mounts: dict[Key, dict[int, bytes]] = {}
         """The mounts on which the job uses each directory, where known (:func:`mig.homefs.access_log.used_mounts`)."""
-        self._below: deque[tuple[Key, bool]] = deque()
-        """Unused subdirectories of used ones, each with whether its parent holds modules."""
+        self._below: dict[Key | None, deque[Key]] = {}
+        """The unused subdirectories of each used directory that holds modules; under None, those of all others."""
 
     def scan(self, directories: Iterable[tuple[Key, bytes]]) -> None:
         """Scan ``directories`` (key, current path) and, recursively, their used subdirectories."""
@@ -103,14 +104,20 @@ class Scanner:
                 return
 
     def scan_unused(self) -> None:
-        """Scan directories that the job has not used, up to :data:`BESIDE`: first those below modules, then the others."""
+        """Scan directories that the job has not used, up to :data:`BESIDE`: first those below modules, then the others.
+
+        Each directory of modules gets an equal share, so that all of /usr/lib does not crowd out an interpreter's standard library.
+        """
         for parts, most in BESIDE.items():
             end = len(self.seen.facts) + most
-            waiting = deque(key for key, is_part in self._below if is_part == parts)
-            while waiting and len(self.seen.facts) < end:
+            shares = [(0, n, waiting) for n, (above, waiting) in enumerate(self._below.items()) if (above is not None) == parts and waiting]
+            while shares and (before := len(self.seen.facts)) < end:
+                spent, n, waiting = heapq.heappop(shares)
                 key = waiting.popleft()
                 if (names := self._list(key, self.seen.facts[key].path)) is not None:
                     waiting.extend(self._directories(key, names, is_part=parts))
+                if waiting:
+                    heapq.heappush(shares, (spent + len(self.seen.facts) - before, n, waiting))
 
     def _directories(self, above: Key, names: dict[bytes, Key], *, is_part: bool) -> list[Key]:
         out, seen = [], self.seen
@@ -119,7 +126,7 @@ class Scanner:
             if stat.S_ISDIR(st.st_mode):
                 out.append(key)
                 if above in self.used and key not in self.used and key[0] == above[0] and not seen.facts[above].st.st_mode & stat.S_ISVTX:
-                    self._below.append((key, is_part))
+                    self._below.setdefault(above if is_part else None, deque()).append(key)
             elif is_part and stat.S_ISREG(st.st_mode) and 0 < st.st_size <= SMALL:
                 seen.parts.append(key)
         return out
