@@ -275,7 +275,6 @@ class Agent:
     async def _on_keeper_message(self, k: KeeperLink, m: wire.Map) -> None:
         g = self.guest
         if m.get("op") == departure.Hold.op:
-            g.post(lc.InputHeld(k.epoch))
             self.network.join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, departure.Unhold.op):
             reserve.release()
@@ -384,7 +383,8 @@ class Agent:
         if why := m.no_network and (self.resources.network.why_not or m.no_network):
             self.network.network_failed(f"on {g.row.where} it has the host's network and localhost, not home's: {why}")
         if m.offers:
-            g.tasks.spawn(self.resources.network.others.follow(self.resources.in_use, self.keepers.send, lambda: self.keepers.current is k))
+            others = self.resources.network.others
+            g.tasks.supervise(partial(others.follow, self.resources.in_use, self.keepers.send, lambda: self.keepers.current is k))
         await self.supervisor.on_arrival(bool(m.saves))
 
     async def _on_memory_arrived(self, m: home.Memory) -> None:

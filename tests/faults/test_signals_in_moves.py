@@ -11,6 +11,7 @@ from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import GUESTS, migrate, servant
+from tests.support.lab.split import wait_until_listed
 from tests.support.waiting import PATIENCE
 
 _READER = "import os, signal; signal.signal(15, lambda *_: os._exit(9)); os.write(1, b'\\n'); os.read(0, 1); os.write(1, b'complete')"
@@ -55,6 +56,40 @@ def test_the_end_of_its_input_does_not_overtake_it(lab: LabUnderTest, faults: Fa
         faults.clear(*stall.split())
         move.exception()
         assert home.ask("p.stdout.read(), p.wait()") == (b"", 9)
+
+
+@pytest.mark.parametrize("order", [{"op": "migrate", "to": "n3"}, {"op": "save"}], ids=lambda order: order["op"])
+@pytest.mark.thorough
+def test_nor_does_an_end_that_is_on_its_way_when_home_holds_the_input(lab: LabUnderTest, faults: Faults, order: dict[str, str]) -> None:
+    with servant(lab) as home, ThreadPoolExecutor(1) as pool:
+        argv = ["mosrun", "-q", "-A", "1h", "-N", "n2", "python3", "-Sc", _READER]
+        pid = home.ask(f"(p := subprocess.Popen({argv}, stdin=-1, stdout=-1)).pid")
+        home.do("p.stdout.readline()")
+        lab.wait_for(lambda: [e for e in lab.events("n1", kind="checkpoint") if e["pid"] == pid], "its first checkpoint is taken")
+        faults.set("n1", "before_held", "hang")
+        ordered = pool.submit(lab.ask, "n1", wait=PATIENCE, pid=pid, **order)
+        faults.wait("n1", "before_held")
+        home.do("p.terminate(); p.stdin.close()")
+        home.do("select.select([p.stdout], [], [], 1)")  # an end that overtakes the signal has its effect in this time
+        faults.clear("n1", "before_held")
+        ordered.exception()
+        assert home.ask("p.stdout.read(), p.wait()") == (b"", 9)
+
+
+@pytest.mark.thorough
+def test_nor_does_it_while_a_child_is_split_off(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as home, ThreadPoolExecutor(1) as pool:
+        program = f"import subprocess; print(subprocess.Popen(['sleep', '600'], stdin=-3, stdout=-3, stderr=-3).pid, flush=True); {_READER}"
+        home.do(f"p = subprocess.Popen(['mosrun', '-N', 'n2', 'python3', '-Sc', {program!r}], stdin=-1, stdout=-1, stderr=-3)")
+        child = home.ask("int(p.stdout.readline() + p.stdout.readline())")
+        wait_until_listed(lab, child)
+        faults.set("n2", "after_dump", "hang")
+        split = pool.submit(migrate, lab, child, "n3")
+        faults.wait("n2", "after_dump")
+        home.do("p.terminate(); p.stdin.close(); select.select([p.stdout], [], [], 1)")
+        faults.clear("n2", "after_dump")
+        split.result()
+        assert home.ask(f"p.wait(), os.kill({child}, 9), p.stdout.read()") == (9, None, b"")
 
 
 @pytest.mark.thorough

@@ -178,16 +178,12 @@ class MoveCoordinator:
 
     def _defer_eof(self) -> None:
         """Keep the end of the input behind the signals that the original has got since its dump, which only the deputy can report."""
-        externals = self._resources.externals
 
-        async def release() -> None:
+        async def has_settled() -> None:
             await self._guest.until(lambda life: not life.is_moving)
             await self._has_run.wait()  # that report says whether the keeper confirms signals
-            await externals.eof_gates.deliver_signals()
-            externals.defer_eof(False)
 
-        externals.defer_eof(True)
-        self._guest.tasks.spawn(release())
+        self._guest.tasks.spawn(self._resources.externals.defer_eof(has_settled))
 
     def _begin_stay(self, order: MoveOrder, facts: ProcessFacts) -> None:
         """After the commit of the first move, attach the cell's channels."""

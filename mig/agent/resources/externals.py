@@ -13,7 +13,7 @@ import itertools
 import logging
 import os
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
 from mig import name_service
@@ -83,6 +83,7 @@ class Externals:
         self._warn = warn
         self._late_writers = LateWriters(warn)
         self.eof_gates, self.sssd = EofGates(), SssdConnections()
+        self._eof_deferrals = 0
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -259,11 +260,26 @@ class Externals:
         inputs = {i: end for i, end in self._ends.items() if isinstance(end, HomeInput) and i not in but}
         self.eof_gates.guard({i: end.fd for i, end in inputs.items() if end.fd >= 0 and not end.is_shared})
 
-    def defer_eof(self, on: bool) -> None:
-        """Keep the end of the proxied input pipes from the guest, or stop doing so."""
-        for end in list(self._ends.values()):
-            if isinstance(end, HomeInput):
-                end.defer_end(on)
+    def defer_eof(self, until: Callable[[], Awaitable[object]]) -> Awaitable[None]:
+        """Keep the end of the proxied input pipes from the guest. The result releases it after ``until``, and the signals so far."""
+
+        def count(change: int) -> None:
+            self._eof_deferrals += change
+            for end in list(self._ends.values()):
+                if isinstance(end, HomeInput):
+                    end.defer_end(self._eof_deferrals > 0)
+
+        async def release() -> None:
+            try:
+                await until()
+                await self.eof_gates.deliver_signals()
+            except Exception:  # but not if it is cancelled
+                count(-1)
+                raise
+            count(-1)
+
+        count(1)
+        return release()
 
     async def hold(self) -> None:
         """Stop forwarding input, and wait until the keeper has all input that was sent."""

@@ -14,7 +14,7 @@ from mig.agent.clocks import caught_up
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import State
+from mig.agent.lifecycle import InputHeld, State
 from mig.agent.resources.closed_locks import ClosedLocks
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.fifo_peers import FifoPeers
@@ -270,6 +270,7 @@ class Resources:
                 if quiet:
                     self.network.hold_there([])
                 told, _ = await all_of(self.files.ask(f.AskMisnamed(), f.Misnamed), self.externals.hold())
+                self._guest.post(InputHeld(k.epoch))  # only now, or the last input would overtake the signals that this queues
                 await k.send(departure.Held(misnamed=told.misnamed, databases=told.databases))
             case departure.HoldNetwork(connections=connections, pids=pids):
                 if pids is None:

@@ -277,7 +277,7 @@ class Parts:
                 case None | departure.Moved():
                     return report
                 case split.HoldPart():
-                    g.post(InputHeld(g.life.epoch))
+                    await self._queue_signals()
                     await self._children.lend(s.pid, s.tree)
                     g.tasks.spawn(self._send_held())
                 case split.SyncPart():
@@ -287,6 +287,14 @@ class Parts:
                         await s.tell(ChildSignal(pid=pid, sig=sig, origin=checked(origin, g.facts.uid)))
                 case _:
                     await s.tell(report)
+
+    async def _queue_signals(self) -> None:
+        """Queue signals until the split ends. The rest of the guest runs on meanwhile, so the end of its input has to wait too."""
+        g, externals = self._guest, self._resources.externals
+        g.tasks.spawn(externals.defer_eof(lambda: g.until(lambda life: not life.is_moving)))
+        with contextlib.suppress(TimeoutError):  # the guest has ended
+            await asyncio.wait_for(externals.eof_gates.deliver_signals(), timeouts.DEPUTY())  # an end may be on its way
+        g.post(InputHeld(g.life.epoch))
 
     async def _send_held(self) -> None:
         self._keepers.send(departure.Held(misnamed=await self._misnamed()))
