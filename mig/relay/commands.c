@@ -30,13 +30,19 @@
  *   'A'       The connection's server has a new address, which follows the command.
  */
 #include "relay.h"
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 enum { SOCKET_BUFFER = 1 << 20, DESCRIPTORS = 4 };
+enum { RESERVED = 64 }; /* the highest descriptors are for BARRIERS */
+static const char BARRIERS[] = "BEGKMVW"; /* the owner would take the loss of one of these commands for its success */
+static const char PER_CONNECTION[] = "CSLDI";
+static rlim_t unreserved;
 
 struct order {
 	uint64_t number;
@@ -56,6 +62,14 @@ struct command {
 		struct offload_order offload;
 	};
 };
+
+void commands_prepare(void)
+{
+	struct rlimit files;
+	if (getrlimit(RLIMIT_NOFILE, &files))
+		die("getrlimit");
+	unreserved = files.rlim_cur - (files.rlim_cur > 2 * RESERVED ? RESERVED : 0);
+}
 
 static struct conn *find_conn(uint64_t number)
 {
@@ -186,18 +200,16 @@ static void change_connection(struct conn *c, const struct command *command, siz
 	}
 }
 
-/* Execute a command that has come with descriptors. There are fewer than it needs after EMFILE; the rest of fds is -1. */
+/* Execute a command that has come with descriptors. The rest of fds is -1. */
 static void take_descriptors(struct conn *c, const struct command *command, const int fds[DESCRIPTORS], int given)
 {
 	const struct order *order = &command->order;
 	switch (order->what) {
 	case 'C': case 'S': case 'L': case 'D':
-		if (given == 2)
-			open_connection(order, fds[0], fds[1]);
+		open_connection(order, fds[0], fds[1]);
 		break;
 	case 'F':
-		if (given >= 2)
-			carry_fuse(c, fds[0], fds[1], fds[2]);
+		carry_fuse(c, fds[0], fds[1], fds[2]);
 		if (given > 2)
 			close(fds[2]);
 		break;
@@ -232,21 +244,30 @@ static void take_descriptors(struct conn *c, const struct command *command, cons
 		add_socket(fds[0], BARRIER_EVENT);
 		break;
 	case 'G':
-		if (given == 3)
-			output_order_connect(fds, order->number), add_socket(fds[0], ORDER_EVENT);
+		output_order_connect(fds, order->number);
+		add_socket(fds[0], ORDER_EVENT);
 		break;
 	case 'M':
-		if (given == 3)
-			pid_barrier_connect(fds), add_socket(fds[0], PID_EVENT);
+		pid_barrier_connect(fds);
+		add_socket(fds[0], PID_EVENT);
 		break;
 	case 'V':
-		if (given == 2)
-			signal_order_connect(fds[0], fds[1]), add_socket(fds[0], SIGNAL_EVENT);
+		signal_order_connect(fds[0], fds[1]);
+		add_socket(fds[0], SIGNAL_EVENT);
 		break;
 	case 'W':
-		if (given == 3)
-			watchdog_arm(fds);
+		watchdog_arm(fds);
 	}
+}
+
+/* Return whether a command must be dropped for lack of descriptors. The owner then gets EOF on those that it has sent. */
+static int is_refused(char what, const int *fds, int given, int is_truncated)
+{
+	if (is_truncated && strchr(BARRIERS, what)) {
+		errno = EMFILE;
+		die("cannot keep the order of the guest's input and output");
+	}
+	return is_truncated || (given && strchr(PER_CONNECTION, what) && (rlim_t)fds[given - 1] >= unreserved);
 }
 
 int command_receive(void)
@@ -265,9 +286,13 @@ int command_receive(void)
 		return 1;
 	struct conn *c = find_conn(command.order.number);
 	struct cmsghdr *h = CMSG_FIRSTHDR(&m);
-	if (h && h->cmsg_type == SCM_RIGHTS) {
-		int fds[DESCRIPTORS] = {-1, -1, -1, -1}, given = (h->cmsg_len - CMSG_LEN(0)) / sizeof(int);
+	int fds[DESCRIPTORS] = {-1, -1, -1, -1}, given = h && h->cmsg_type == SCM_RIGHTS ? (h->cmsg_len - CMSG_LEN(0)) / sizeof(int) : 0;
+	if (given)
 		memcpy(fds, CMSG_DATA(h), given * sizeof(int));
+	if (is_refused(command.order.what, fds, given, m.msg_flags & MSG_CTRUNC)) {
+		while (given)
+			close(fds[--given]);
+	} else if (given) {
 		take_descriptors(c, &command, fds, given);
 	} else if (command.order.what == 'O') {
 		behind_start();

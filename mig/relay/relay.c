@@ -48,6 +48,7 @@ static void prepare(const char *path)
 		die(path);
 	if (!tls_prepare() || RAND_status() != 1) /* seeded while files can still be opened */
 		die("no TLS");
+	commands_prepare();
 	lasting_prepare();
 	busy_poll_prepare();
 	signal_order_prepare();

@@ -88,7 +88,8 @@ extern int control; /* the socket to the owner; -1 once that has closed it */
 void make_certificate(const char *path);
 
 /* commands.c */
-int command_receive(void); /* execute one command; returns 0 if the owner has closed the control socket */
+void commands_prepare(void); /* call before the relay is confined */
+int command_receive(void);   /* execute one command; returns 0 if the owner has closed the control socket */
 
 /* relay.c */
 enum { BARRIER_EVENT = 1, ORDER_EVENT, SIGNAL_EVENT, PID_EVENT, SOCKET_EVENTS }; /* epoll data; 0 is the control socket's */

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import pwd
 import random
+import resource
+import select
 import socket
 import ssl
 import struct
@@ -18,6 +20,7 @@ import pytest
 
 from mig import paths, wire
 from mig.kernel import libc, procfs
+from mig.kernel.ready import readable
 from mig.network import nft
 from mig.network.queue import Queue
 from mig.trust import links, relay_control, store
@@ -60,6 +63,27 @@ def test_it_has_no_privileges_and_belongs_to_no_user(relay_build: str) -> None:
     assert int(status["Seccomp_filters"][0]) == ours + (relay_build == "installed")
     for user in (1000, 65534):
         assert subprocess.run(["kill", "-0", str(relay_control.pid())], user=user, stderr=subprocess.DEVNULL).returncode == 1
+
+
+def test_connections_leave_it_the_descriptors_for_a_barrier() -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, limits[1]))
+    try:
+        relay_control.start()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    with ExitStack() as stack, socket.create_server(("127.0.0.1", 0)) as listener, select.epoll() as deputies:
+        waiting = []
+        for _ in range(110):  # their handshakes never end
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+            with listener.accept()[0] as tcp:
+                waiting.append(stack.enter_context(relay_control.hand_over(tcp, relay_control.SERVER)))
+        ours, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))
+        relay_control.order_signals(theirs.fileno(), deputies.fileno())
+        theirs.close()
+        assert relay_control.carried(0) is None, "it has executed the earlier commands"
+        assert not readable(ours, seconds=0), "it has kept the barrier's socket"
+        assert waiting[-1].recv(1) == b"" and not readable(waiting[0], seconds=0)
 
 
 def test_the_last_data_of_a_closed_connection_survives_a_message_of_the_peer() -> None:
