@@ -13,6 +13,8 @@ import socket
 from collections.abc import Coroutine
 from typing import Any
 
+from mig import losses
+
 
 class _Selector(selectors.EpollSelector):
     def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -31,6 +33,11 @@ class _Loop(asyncio.SelectorEventLoop):
         """Do nothing if the call was cancelled in this iteration. asyncio would accept a connection, log an error and drop it."""
         if not fut.done():
             super()._sock_accept(fut, sock)  # type: ignore[misc]
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        super().default_exception_handler(context)
+        if "handle" in context and "exception" in context:  # a callback, rather than a future that nobody has awaited
+            losses.warn_unhandled(context["exception"])
 
 
 def new() -> asyncio.AbstractEventLoop:

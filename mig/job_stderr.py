@@ -23,8 +23,9 @@ log = logging.getLogger(__name__)
 def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: bool = True, appends: bool = True) -> list[str]:
     """Write ``lines``, each prefixed with the job's name ``what``, to the descriptor ``fd`` of the process ``pid``.
 
-    Return those that are left because it is closed or full. ``into_files`` must be false while a checkpoint remains: the undo would take
-    our write to a regular file for another program's. ``appends`` may be false if the descriptor has the job's present file position.
+    Return those that are left because it is closed or full, or we are out of descriptors. ``into_files`` must be false while a checkpoint
+    remains: the undo would take our write to a regular file for another program's. ``appends`` may be false if the descriptor has the job's
+    present file position.
     """
     if not (left := list(lines)):
         return []
@@ -33,7 +34,7 @@ def warn(pid: int, what: str, lines: Iterable[str], *, fd: int = 2, into_files: 
             return _write(ours, what, left, appends=appends) if into_files or not stat.S_ISREG(os.fstat(ours).st_mode) else []
     except OSError as e:  # the events carry the same text
         log.info("nothing can be printed on the standard error of %s: %s", what, e)
-        return left if e.errno == errno.EBADF else []
+        return left if e.errno in (errno.EBADF, errno.EMFILE) else []
 
 
 def warn_parent(parent: int, uid: int, start: int, what: str, lines: list[str], *, into_files: bool) -> list[str]:

@@ -1,13 +1,15 @@
 """Losses that put a guest's result in doubt, reported by code that has no connection to its user.
 
-An agent or keeper serves one guest. It calls :func:`take`, and turns each message into a warning and exit status 74. A keeper
-also calls :func:`take_warnings`, which leave the status as it is.
+An agent or keeper serves one guest. It calls :func:`take`, and turns each message into a warning and exit status 74. Those of
+:func:`take_warnings` leave the status as it is.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
+
+from mig.os_errors import explain_exception
 
 log = logging.getLogger(__name__)
 
@@ -16,6 +18,7 @@ RUN_AGAIN = "check its results, or run it again at home (mosrun -h)"
 
 _pending: deque[str] = deque(maxlen=100)
 _warnings: deque[str] = deque(maxlen=100)
+_has_unhandled = False
 
 
 def report(*messages: str) -> None:
@@ -37,6 +40,23 @@ def warn(message: str) -> None:
     """Like :func:`report`, for a loss that few programs would notice."""
     log.warning("%s", message)
     _warnings.append(message)
+
+
+def warn_unhandled(error: BaseException) -> None:
+    """Warn of this process's first unhandled error, which may have ended a check or dropped a signal.
+
+    The end of a connection does not count, because its reader reports that.
+    """
+    global _has_unhandled
+    if not (_has_unhandled or isinstance(error, (ConnectionError, EOFError))):
+        _has_unhandled = True
+        why = explain_exception(error).message
+        _warnings.append(f"a helper has had an error ({why}), and may have missed a signal, a port or a cause of wrong results")
+
+
+def has_unhandled() -> bool:
+    """Return whether :func:`warn_unhandled` has warned."""
+    return _has_unhandled
 
 
 def take_warnings(node: str = "this node") -> list[str]:

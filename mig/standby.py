@@ -141,7 +141,7 @@ class Standby:
         for fd in unknown:
             with contextlib.suppress(FileNotFoundError):
                 left.append(f"a descriptor of {os.readlink(f'/proc/self/fd/{fd}')}")
-        return left + losses.take() + losses.take_warnings()
+        return left + ["an unhandled error"] * losses.has_unhandled() + losses.take() + losses.take_warnings()
 
 
 def _descriptors() -> set[int]:

@@ -10,6 +10,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, overload
 
+from mig import losses
+
 log = logging.getLogger(__name__)
 
 
@@ -17,6 +19,7 @@ POLL_S = 0.2
 """The interval of the frequent checks in agents and keepers. Those with multiples of it share their wakeups."""
 _SCAN_SHARE, _MAX_STRETCH = 0.01, 5
 """The share of a CPU that one periodic scan may use, and the most intervals that may pass between its runs."""
+_RESTART_S = 1.0
 _PHASE = random.random()
 """A random offset of up to a second, so that several daemons on one machine, as in the lab, do not wake at once."""
 
@@ -113,10 +116,11 @@ async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> 
 class Tasks:
     """Owns background tasks: keeps them from garbage collection, logs their exceptions, and cancels them together.
 
-    ``spawn`` needs a running loop. ``on_error`` is called with the exception of each task that fails.
+    ``spawn`` needs a running loop. ``on_error`` is called with the exception of each task that fails; None if the guest's user need
+    not know.
     """
 
-    def __init__(self, on_error: Callable[[BaseException], None] | None = None) -> None:
+    def __init__(self, on_error: Callable[[BaseException], None] | None = losses.warn_unhandled) -> None:
         self._on_error = on_error
         self._running: set[asyncio.Task[Any]] = set()
 
@@ -127,12 +131,28 @@ class Tasks:
         t.add_done_callback(self._done)
         return t
 
+    def supervise(self, part: Callable[[], Awaitable[None]]) -> asyncio.Future[None]:
+        """Run ``part`` like :meth:`spawn`, and restart it a second after each exception, until it returns."""
+
+        async def run() -> None:
+            while True:
+                try:
+                    return await part()
+                except Exception as e:
+                    self._report(e)
+                await asyncio.sleep(_RESTART_S)
+
+        return self.spawn(run())
+
     def _done(self, t: asyncio.Task[Any]) -> None:
         self._running.discard(t)
         if not t.cancelled() and (error := t.exception()) is not None:
-            log.error("a background task failed", exc_info=error)
-            if self._on_error is not None:
-                self._on_error(error)
+            self._report(error)
+
+    def _report(self, error: BaseException) -> None:
+        log.error("a background task failed", exc_info=error)
+        if self._on_error is not None:
+            self._on_error(error)
 
     def cancel(self) -> None:
         """Cancel all but the task that calls this."""

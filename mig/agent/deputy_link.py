@@ -42,7 +42,7 @@ def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
 
 def as_sent(s: link.Signal, receiver: int) -> link.Signal:
     """Return a signal with its sender's user ID outside the user namespace of ``receiver``, and a relayed kill(2) with its own code."""
-    with contextlib.suppress(ProcessLookupError):
+    with contextlib.suppress(OSError):  # it has exited; or a shortage, which must not lose the signal
         s = dataclasses.replace(s, uid=procfs.outer_uid(receiver, s.uid))
         # Users can set the mark too, but only to name themselves.
         if (s.code, s.error) == (link.SI_QUEUE, link.RELAYED_KILL) and procfs.status(receiver).uids[0] == s.uid:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from mig import paths
+from mig import losses, paths
 from mig.agent.lifecycle import Event, Instruction, Life
 from mig.agent.stall_reason import Cause, StallReasons
 from mig.control_socket import ControlSocket, Order
@@ -135,7 +135,8 @@ class HomeGuest:
         self.tasks.spawn(self.watchers.changed())
 
     def report_error(self, e: BaseException) -> None:
-        """Turn an unhandled error into an event."""
+        """Turn an unhandled error into an event and a warning."""
+        losses.warn_unhandled(e)
         error = failure(f"the home agent of {self.name} failed", e)
         self.emit("error", "failed", error=error.message, reason="; ".join(error.reasons))
 

@@ -60,7 +60,7 @@ class KeeperListener:
         self._channels: dict[tuple[int, int], socket.socket] = {}
         self._keepers: set[int] = set()
         self._arrived = asyncio.Condition()
-        self._tasks = Tasks()
+        self._tasks = Tasks(None)
         self._strangers = Strangers()
         self._accepting: asyncio.Future[None] | None = None
         self._listener: socket.socket | None = None
@@ -137,7 +137,7 @@ class KeeperListener:
             try:
                 _, peer = await asyncio.wait_for(links.authenticate(spare), timeouts.PROOF())
                 m = await wire.arecv(spare)
-            except (OSError, EOFError, TimeoutError):
+            except OSError, EOFError, TimeoutError:
                 return  # the keeper has had no use for it
             unless_used.pop_all()
         await self._admit(spare, peer, m, peer.name)

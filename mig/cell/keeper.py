@@ -33,7 +33,7 @@ from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.callers import HAS_CLOSED, UNLOCK_CLOSED
 from mig.homefs.client import mount
-from mig.kernel import oom, priority, procfs, tracepoints
+from mig.kernel import oom, priority, procfs, reserve, tracepoints
 from mig.kernel.cgroup import leave_unit
 from mig.messages import cell_network, cell_queries, cell_setup, children, departure, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -93,6 +93,10 @@ class Keeper(RunningKeeper):
             )  # fmt: skip
             self.over.set()
 
+    async def _prepare_signal(self) -> None:
+        await reserve.wait_for_descriptors(timeouts.DEPUTY())  # its delivery reads /proc
+        await self.guest.wait_until_resumed()
+
     def _forward(self, pid: int, sig: int, sender: int, deliver: Callable[[], None]) -> None:
         sender = sender if self._moving is None else 0  # the guest may be gone before a signal that is held back is due
         once = partial(self._direct_signals.forward, partial(self.children.find, pid), sig, sender, deliver)
@@ -120,7 +124,7 @@ class Keeper(RunningKeeper):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender, origin=origin, at=at, serial=serial, more=more):
-                await self.guest.wait_until_resumed()
+                await self._prepare_signal()
                 self.guest.note_signal(at, more=bool(more))
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, origin, group=group))
                 self._acknowledge(serial, None, sig)
@@ -133,7 +137,7 @@ class Keeper(RunningKeeper):
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender, origin=origin) as sent:
-                await self.guest.wait_until_resumed()
+                await self._prepare_signal()
                 self.guest.note_signal(sent.at, more=bool(sent.more))
                 if sent.parent_death and (wanted := self.tracers.parent_death) and not (sig := wanted.latest(self.guest, sig)):
                     log.info("the parent-death signal was cancelled")
@@ -206,7 +210,7 @@ class Keeper(RunningKeeper):
             case cell_network.InUse(taken=taken):
                 for what in self.ipc.have(taken):
                     self._tasks.spawn(self.tell_agent(home.Duplicated(what=what)))
-                self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
+                self.services.follow(self.network.placeholders, taken)
             case cell_network.AskBound(protocol=protocol, local=local):
                 address = self.network.who_has(protocol, local)
                 await self.tell_agent(cell_network.Bound(protocol=protocol, local=local, address=address))

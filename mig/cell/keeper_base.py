@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Iterable
 from pathlib import Path
 
-from mig import paths, wire
+from mig import losses, paths, wire
 from mig.cell.agent_link import AgentLink
 from mig.control_socket import ControlSocket, Reply
 from mig.errors import BadInput, MigError
@@ -185,7 +185,8 @@ class KeeperBase:
         return await self.agent.ask(question, answer)
 
     def _report_error(self, e: BaseException) -> None:
-        """Publish an unhandled error as an event of this node."""
+        """Publish an unhandled error as an event of this node, and warn the user."""
+        losses.warn_unhandled(e)
         error = failure(f"the keeper of {self.facts.comm} ({self.row.pid}) on {self.node.name} failed", e)
         about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.row.comm, "home": self.home.name}
         self._tasks.spawn(self.watchers.event(**about, outcome="failed", error=error.message, reason="; ".join(error.reasons)))

@@ -98,7 +98,7 @@ class PreparingKeeper(KeeperBase):
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
         self.children = ProcessReporter(self.facts, self._tasks)
-        self.pid_barrier = PidBarrier(self.children)
+        self.pid_barrier = PidBarrier(self.children, self.node.name)
         self.relatives = CellRelatives(self.facts, request.relatives or {}, self.tell_agent, self.proxies.barrier)
         self._home_cgroups = HomeCgroups(Cgroups())
         self.host_cgroups: HostCgroups | None = None

@@ -26,7 +26,7 @@ from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs.client import mount, pending
-from mig.kernel import priority, procfs
+from mig.kernel import priority, procfs, reserve
 from mig.messages import cell_setup, departure, home
 from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
@@ -113,12 +113,12 @@ class RunningKeeper(ReportingKeeper):
         for notice in self.notices:
             await self.tell_agent(notice)
         await self._report_skew(self.agent.wall_skew_ns)
-        self._tasks.spawn(self._lease.watch())
+        self._tasks.supervise(self._lease.watch)
         if self.request.start is None:
             self._tasks.spawn(self.tracers.on_resumed(self.guest))
         self._tasks.spawn(self.tracers.cpu_clocks.watch(self.prepared.cell.restored, self.guest.earlier_cpu_s))
         self._tasks.spawn(lasting(partial(self.tracers.cpus.run, self.guest.pids)))
-        self._tasks.spawn(self.tracers.native_builds.run())
+        self._tasks.supervise(self.tracers.native_builds.run)
         self.network.begin(self.tell_agent, self.tracers.binds, self.guest.pids, has_sockets=self.facts.connected)
         self.children.on_root_name = self._rename
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding, self.proxies.order)
@@ -133,21 +133,21 @@ class RunningKeeper(ReportingKeeper):
         self._tasks.spawn(self._await_source_ack())
         self._tasks.spawn(self._lower_priority())
         self._tasks.spawn(lasting(self._report, 1.0))
-        self._tasks.spawn(self._home_cgroups.sentinel.watch())
+        self._tasks.supervise(self._home_cgroups.sentinel.watch)
         if self.host_cgroups is not None:
             self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
-        self._tasks.spawn(self._confirmations.run())
-        self._tasks.spawn(self.tracers.restored_mappings.run(self.guest.pids, self.guest.warnings.append))
+        self._tasks.supervise(self._confirmations.run)
+        self._tasks.supervise(partial(self.tracers.restored_mappings.run, self.guest.pids, self.guest.warnings.append))
         self._tasks.spawn(lasting(self.buffers.run, 1.0))
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
         if self.tracers.probes is not None:
-            self._tasks.spawn(self.tracers.probes.run())
+            self._tasks.supervise(self.tracers.probes.run)
         if self.tracers.parent_death is not None and self.guest.has_root:
-            self._tasks.spawn(self.tracers.parent_death.report(self.guest, self.tell_agent))
+            self._tasks.supervise(partial(self.tracers.parent_death.report, self.guest, self.tell_agent))
         if self.tracers.directory_locks is not None:
-            self._tasks.spawn(self.tracers.directory_locks.run())
+            self._tasks.supervise(self.tracers.directory_locks.run)
         if self.tracers.watches is not None:
             self._tasks.spawn(lasting(partial(self.tracers.watches.run, self.guest)))
         await self.over.wait()
@@ -235,6 +235,7 @@ class RunningKeeper(ReportingKeeper):
                 case Exited(status=status):
                     if self.over.is_set() or self.holding or await self.criu_crash.explains(status):
                         break
+                    await reserve.wait_for_descriptors(timeouts.OUTPUT())
                     if await survivors.any_left(self.guest):
                         if self.prepared.cell.is_dying():
                             break

@@ -7,11 +7,14 @@ import errno
 from collections.abc import Callable, Iterable
 
 from mig.channels.demand import Demand, Matches, waiting
+from mig.os_errors import shortage
 
 FIRST_POLL, LAST_POLL = 0.002, 0.05
 """The first and the longest interval, in seconds, between polls of the guest while a WANT is pending; the interval doubles. Shorter
 intervals reduce the input latency of a guest that was busy, but each poll costs a walk through /proc.
 """
+_GONE = (errno.ENOENT, errno.ESRCH, errno.ENODEV)
+"""The errors for a guest, or its cgroup, that has just gone."""
 
 
 class Gate:
@@ -73,13 +76,11 @@ class Gate:
 
     def _demand(self) -> Demand | None:
         try:
-            pids = list(self._pids())
+            for demand in waiting(list(self._pids()), self._matches):
+                served = self._served
+                if demand.tid == 0 or served is None or (demand.tid, demand.sleeps) != (served.tid, served.sleeps):
+                    return demand
         except OSError as e:
-            if e.errno not in (errno.ENOENT, errno.ESRCH, errno.ENODEV):
+            if e.errno not in _GONE and not shortage(e):  # the next poll tries again
                 raise
-            return None  # the guest, or its cgroup, has just gone
-        for demand in waiting(pids, self._matches):
-            served = self._served
-            if demand.tid == 0 or served is None or (demand.tid, demand.sleeps) != (served.tid, served.sleeps):
-                return demand
         return None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import os
 import time
 from pathlib import Path
 
@@ -24,9 +26,13 @@ def has_namespaces() -> bool:
     return _OFFSETS.exists()
 
 
+@functools.cache
 def monotonic_offset() -> int:
     """Return by how much our monotonic clock is ahead of the tracepoints'. Not valid after :func:`offset_children`."""
     return _offsets()["monotonic"] if has_namespaces() else 0
+
+
+os.register_at_fork(after_in_child=monotonic_offset.cache_clear)
 
 
 def offsets_of(pid: int) -> Pair:

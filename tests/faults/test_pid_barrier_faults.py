@@ -81,4 +81,4 @@ def test_so_does_a_keeper_that_does_not_respond(lab: LabUnderTest) -> None:
             lab.run("n2", ["pkill", "-xf", "sleep 603"], check=True)
             lab.wait_for(lambda: lab.path(HOME, lock).exists() and lab.path(HOME, lock).read_text(), "the relay gives up")
         assert guest.ask("child.wait()") == 0
-        assert guest.end() == 0 and STALE.format("its host did not respond in time") in guest.last_words()
+        assert guest.end() == 0 and STALE.format("n2 did not respond in time") in guest.last_words()

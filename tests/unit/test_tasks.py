@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from mig import tasks
 from mig.tasks import lasting, paced, poll
 
 
@@ -54,3 +55,18 @@ def test_an_expensive_scan_skips_beats() -> None:
         return time.monotonic() - scanned
 
     assert asyncio.run(pause_after_scan()) >= 0.2
+
+
+def test_a_supervised_task_restarts_until_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tasks, "_RESTART_S", 0.001)
+    failures, reported = [KeyError(), ValueError()], []
+
+    async def part() -> None:
+        if failures:
+            raise failures.pop()
+
+    async def run() -> None:
+        await tasks.Tasks(reported.append).supervise(part)
+
+    asyncio.run(run())
+    assert list(map(type, reported)) == [ValueError, KeyError]

@@ -238,8 +238,10 @@ class Children:
         return True
 
     async def _show(self, k: KeeperLink, pids: list[int]) -> None:
-        await self._awaited.wait(pids)
-        self._keepers.send_to(k, children.Shown())
+        try:
+            await self._awaited.wait(pids)
+        finally:  # else the guest's output would wait for ever
+            self._keepers.send_to(k, children.Shown())
 
     def _on_probes(self, pids: list[int], *, from_file: bool) -> None:
         """Warn, once, if a process that the guest has not found in its cell is alive here."""
@@ -426,7 +428,7 @@ class Children:
         """Send the queued signals, if they can be delivered now. For their order, see :mod:`mig.agent.children.signal_order`."""
         if self._can_send and (self._ordering is None or self._ordering.done()):
             if fatal_mask(self._queued):
-                self._ordering = self._guest.tasks.spawn(self._send_after_ancestors())
+                self._ordering = self._guest.tasks.supervise(self._send_after_ancestors)
             else:
                 self._send_queued()
 

@@ -72,7 +72,7 @@ class ParentDeath:
             return None
         if self._parent.agent:
             return self._guest.facts.ppid if self._parent.is_orphan else None
-        with contextlib.suppress(ProcessLookupError):  # the root has exited
+        with contextlib.suppress(OSError):  # the root has exited; or a shortage, after which a pong tells
             if not self._is_orphan and self._first_parent > 1 and procfs.stat(self._guest.pid).ppid != self._first_parent:
                 self._is_orphan = _has_exited(self._first_parent)
         return self._first_parent if self._is_orphan else None
@@ -81,7 +81,7 @@ class ParentDeath:
         """Replace the signal. Each restore sets it again, which must not cancel one that is due."""
         before, self._signal = self._signal, sig
         if sig and self._watch is None:
-            self._watch = self._guest.tasks.spawn(self._signal_at_death())
+            self._watch = self._guest.tasks.supervise(self._signal_at_death)
         if self._parent.watches_parent:
             self._guest.tasks.spawn(self._parent.tell(ParentDeathSignal(sig=sig)))
         elif sig != signal.SIGKILL:  # that cannot arrive twice, and the deputy's also ends a guest that is stored
@@ -98,7 +98,10 @@ class ParentDeath:
 
     def is_duplicate(self, s: link.Signal) -> bool:
         """Note a signal of the deputy, which may still have the original's request. Return whether the guest has already got it from us."""
-        if s.code != link.SI_USER or s.pid != self._guest.facts.ppid or not _has_exited(s.pid):
+        try:
+            if s.code != link.SI_USER or s.pid != self._guest.facts.ppid or not _has_exited(s.pid):
+                return False
+        except OSError:  # a shortage, which must not lose the signal
             return False
         is_first = s.sig not in self._from_deputy
         self._from_deputy.add(s.sig)

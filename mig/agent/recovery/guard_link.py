@@ -72,7 +72,7 @@ class GuardLink:
             self.by, self._needs_permit = by, has_replica
             if has_replica:
                 self._on_replica()
-            self._tasks.spawn(self._renew_permit())
+            self._tasks.supervise(self._renew_permit)
             self._tasks.spawn(self._replicate_continuously())
 
     # -- permits -------------------------------------------------------------------------------------------------------------------

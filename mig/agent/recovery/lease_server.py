@@ -31,8 +31,8 @@ class LeaseServer:
 
     def start(self) -> None:
         """Begin to renew the lease and to watch the host."""
-        self._guest.tasks.spawn(self._renew())
-        self._guest.tasks.spawn(self._watch())
+        self._guest.tasks.supervise(self._renew)
+        self._guest.tasks.supervise(self._watch)
 
     async def grant(self, k: KeeperLink) -> None:
         """Tell this keeper for how long its copy may run."""

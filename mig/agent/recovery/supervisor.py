@@ -141,7 +141,7 @@ class Supervisor:
         self._checkpoints.files.on_running()
         self.stop_saving()
         if can_save and self._requests.is_checkpointed:
-            self._saving = self._guest.tasks.spawn(self._save_periodically())
+            self._saving = self._guest.tasks.supervise(self._save_periodically)
             self._require_lease()
         else:
             self._due = 0.0
@@ -152,7 +152,7 @@ class Supervisor:
         """Take periodic checkpoints again, beginning now, if the guest gets any."""
         if self._saving is None and self._host_can_save and self._requests.is_checkpointed and not self._guest.life.is_over:
             self._due = 0.0
-            self._saving = self._guest.tasks.spawn(self._save_periodically())
+            self._saving = self._guest.tasks.supervise(self._save_periodically)
 
     def stop_saving(self) -> None:
         """Take no more periodic checkpoints."""
@@ -383,7 +383,7 @@ class Supervisor:
     def _survive_shutdown(self) -> None:
         """From now on, watch the files that a boot removes, and take a SIGTERM to the agent for a shutdown, at which all get one."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._guest.post, lc.HomeShutsDown())
-        self._scanning = self._scanning or self._guest.tasks.spawn(self._checkpoints.files.scan_periodically())
+        self._scanning = self._scanning or self._guest.tasks.supervise(self._checkpoints.files.scan_periodically)
 
     async def shut_down(self) -> None:
         """Record an orderly shutdown beside the checkpoints and at the guard, and end the deputy."""
@@ -437,7 +437,7 @@ class Supervisor:
         self._check_placeholder(old)
         try:
             state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
-        except (CannotMove, Damaged):
+        except CannotMove, Damaged:
             old.clear_restart()  # a retry would fail in the same way
             raise
         for warning in state.warnings:

@@ -52,7 +52,7 @@ class Relatives:
         """Track these processes and their descendants from now on."""
         self._group_at_home = os.getpgid(self._guest.pid)
         self._scan(pids)
-        self._guest.tasks.spawn(self._follow())
+        self._guest.tasks.supervise(self._follow)
 
     async def _follow(self) -> None:
         sent = None

@@ -17,7 +17,8 @@ from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Finished, Life, Move, Root
 from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
-from mig.agent.termination.exit_report import ExitReport
+from mig.agent.termination.exit_report import UNRELIABLE, ExitReport
+from mig.kernel import reserve
 from mig.messages import home
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,16 @@ class Terminator:
 
     async def report_exit(self, status: int, positions: dict[int, int]) -> None:
         """Deliver the guest's last output, then make the deputy exit with the guest's wait status."""
+        reported = status or UNRELIABLE << 8
+        with self._guest.reporting_errors():
+            reported = await self._conclude(status, positions)
+        self._deputy.release_exit()
+        await self._end_deputy(reported)
+        self.has_exited = True
+        self._guest.post(Finished())
+
+    async def _conclude(self, status: int, positions: dict[int, int]) -> int:
+        """Deliver the output and the warnings, release what the guest has held, and return the wait status for its parent."""
         g, externals = self._guest, self._resources.externals
         self._supervisor.stop_saving()
         with g.reporting_errors():
@@ -60,12 +71,15 @@ class Terminator:
             log.exception("the guest's last output was not delivered")
             g.report_error(e)
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        await reserve.wait_for_descriptors(timeouts.OUTPUT())
         with g.reporting_errors():
             self._children.check_pids()
             self._children.check_signals()
             losses.report(*externals.check_offsets())
         for loss in self._resources.losses() + losses.take(g.node.name):
             self._report.warn(loss, unreliable=True)
+        for warning in losses.take_warnings(g.node.name):
+            self._report.warn(warning, unreliable=False)
         is_cut_off = not status and externals.missed_sigpipe(lambda text: self._report.warn(text, unreliable=False))
         reported = int(signal.SIGPIPE) if is_cut_off else self._report.status(status)
         with g.reporting_errors():
@@ -82,10 +96,7 @@ class Terminator:
         else:
             await g.watchers.changed()  # the balancer predicts the next step from this one's CPU time
             await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
-        self._deputy.release_exit()
-        await self._end_deputy(reported)
-        self.has_exited = True
-        g.post(Finished())
+        return reported
 
     async def report_loss(self, why: str, *, after_restart: bool) -> None:
         """Tell the user that the guest is lost, and kill the deputy."""
@@ -99,7 +110,8 @@ class Terminator:
         with g.reporting_errors():
             self._supervisor.on_lost()
         await g.event("lost", "lost", reason=f"the guest is lost: {why}", **{"from": g.row.where})
-        self._report.print_warnings(g.name, into_files=bool(g.facts.semaphores))
+        with g.reporting_errors():
+            self._report.print_warnings(g.name, into_files=bool(g.facts.semaphores))
         with g.reporting_errors():
             await self._deputy.kill_members()
         await self._end_deputy(signal.SIGKILL)

@@ -31,12 +31,12 @@ _HEARTBEAT_S = 0.5
 
 
 class PidBarrier:
-    """The keeper's side, for one stay."""
+    """The keeper's side, for one stay on ``node``."""
 
-    def __init__(self, children: ProcessReporter) -> None:
+    def __init__(self, children: ProcessReporter, node: str) -> None:
         self.warnings: list[str] = []
         """The warnings that the user has yet to get."""
-        self._children, self._tasks = children, Tasks()
+        self._children, self._node, self._tasks = children, node, Tasks()
         self._relay: socket.socket | None = None
         self._ranges = -1
         self._slots = itertools.cycle(range(1, _RANGES))  # the first is for the children that have arrived with the guest
@@ -79,7 +79,7 @@ class PidBarrier:
         with contextlib.suppress(ConnectionError):  # the relay has died, and the mount with it
             while pids := set(array.array("I", await loop.sock_recv(relay, 4 * _MOST_PIDS))):
                 if _GAVE_UP in pids:
-                    self._warn("its host did not respond in time")
+                    self._warn(f"{self._node} did not respond in time")
                     continue
                 shown = pids & self._children.covered
                 if pids != shown:
@@ -94,7 +94,7 @@ class PidBarrier:
         try:
             alive = await self._children.report(pids)
         except (OSError, RuntimeError) as e:  # no descriptor, or no thread
-            self._warn(f"its host could not report it: {e}")
+            self._warn(f"{self._node} could not report it: {e}")
             return set()
         if alive and agent is None:
             self._warn("home runs an older version")

@@ -132,7 +132,7 @@ class CellNetwork:
                         await asyncio.to_thread(self.carry, await self._connect())
                     await self._join()
                     self.go()
-                except (OSError, EOFError, TimeoutError) as e:
+                except (OSError, EOFError, TimeoutError, RuntimeError) as e:  # the last: no thread
                     log.error("the guest cannot use its home's network yet: %s", e or type(e).__name__)
                     self.first_port.release()
 

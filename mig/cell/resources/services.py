@@ -15,6 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from mig import losses, timeouts, wire
@@ -69,7 +70,7 @@ class Services:
         try:
             if kind:
                 await self._bind(number, kind)
-        except OSError as e:
+        except (OSError, RuntimeError) as e:  # the latter: no thread
             what = f"its host could not make a unix socket of home's reachable ({e}), so it may have taken that service for stopped"
             await tell(Notice(kind="connection", text=f"{what}; {losses.RUN_AGAIN}", prints=True))
             kind = -1
@@ -81,14 +82,17 @@ class Services:
         try:
             await _in_new_thread(lambda: self._bind_in_toolbox(s, number))
             let_reach(s)
-        except OSError:
+        except Exception:
             s.close()
             raise
         self._open[number] = s, self._serve(s, number)
 
-    async def follow(self, placeholders: Placeholders, taken: Taken) -> None:
+    def follow(self, placeholders: Placeholders, taken: Taken) -> None:
         """Update the placeholders to match ``taken``, retrying until all are bound, and serve those that accept connections."""
         self._taken = taken
+        self._tasks.supervise(partial(self._follow, placeholders, taken))
+
+    async def _follow(self, placeholders: Placeholders, taken: Taken) -> None:
         with contextlib.suppress(FileNotFoundError):  # the cell has ended
             while self._taken is taken and not await self._have(placeholders, taken):
                 await asyncio.sleep(_RETRY_S)
@@ -133,8 +137,14 @@ class Services:
     async def _accept(self, listener: socket.socket, service: ServiceId) -> None:
         while True:
             await _readable(listener)
-            with contextlib.suppress(BlockingIOError, ConnectionError):
+            try:
                 s, _ = listener.accept()
+            except BlockingIOError, ConnectionError:
+                continue
+            except OSError as e:  # a shortage; the connection stays in the backlog
+                log.warning("accept: %s", e)
+                await asyncio.sleep(_RETRY_S)
+            else:
                 self.making += 1
                 self._tasks.spawn(self._connected(s, service))
 
@@ -147,6 +157,9 @@ class Services:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError), contextlib.closing(UnixDiag(self._guest.pid)) as diag:
                 _, guests = diag.ask(os.fstat(s.fileno()).st_ino)
             await self._adopt(s, service, uid, f"socket:[{guests}]")
+        except Exception:  # else the guest would wait for ever
+            s.close()
+            raise
         finally:
             self.making -= 1
 
@@ -213,7 +226,7 @@ def _refuse_writes(end: socket.socket) -> bool:
     try:
         end.shutdown(socket.SHUT_RD)
         return bool(end.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
-    except (BlockingIOError, ConnectionError):
+    except BlockingIOError, ConnectionError:
         return False
 
 
