@@ -88,8 +88,8 @@ static int switch_terminal(int on)
 	pid_t now = tcgetpgrp(my.slave);
 	if (now < 0)
 		return -1;
-	if (on)
-		return now == my.background ? tcsetpgrp(my.slave, my.foreground) : 0;
+	if (on) /* ESRCH: that group has exited */
+		return now != my.background || !tcsetpgrp(my.slave, my.foreground) || errno == ESRCH ? 0 : -1;
 	if (!my.background) {
 		pid_t child = fork();
 		if (!child)

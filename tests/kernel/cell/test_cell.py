@@ -246,6 +246,18 @@ def test_a_guest_in_the_background_gets_the_terminal(within: Callable[[Test], No
     within(test)
 
 
+def test_a_guest_that_has_just_exited_in_the_background_may_still_be_given_the_terminal(within: Callable[[Test], None]) -> None:
+    async def test(it: Lab) -> None:
+        it.home.by_terminal()
+        cell = await it.leave_home(tpgid=it.home.ask("ids")["ppid"])
+        assert cell.event("stopped")["sig"] == signal.SIGTTIN
+        cell.tell("signal", sig=signal.SIGKILL)
+        cell.event("exited")
+        assert cell.tell("foreground", on=True)["op"] == "done"
+
+    within(test)
+
+
 def test_a_group_that_is_the_whole_session_can_lose_the_terminal_too(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_terminal(line="exec sh -c 'GUEST; exit $?'")
