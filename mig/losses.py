@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 
-from mig.os_errors import explain_exception
+from mig.os_errors import explain_exception, shortage
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,11 @@ def warn(message: str) -> None:
     """Like :func:`report`, for a loss that few programs would notice."""
     log.warning("%s", message)
     _warnings.append(message)
+
+
+def warn_of_shortage(message: str, error: OSError) -> None:
+    """Log ``message``, and warn of it if ``error`` is a lack of resources. Other errors mean that the case does not arise."""
+    (warn if shortage(error) else log.warning)(f"{message} ({error.strerror or error})")
 
 
 def warn_unhandled(error: BaseException) -> None:

@@ -11,7 +11,6 @@ import array
 import asyncio
 import contextlib
 import itertools
-import logging
 import os
 import select
 import signal
@@ -21,7 +20,7 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.agent.children.signal_clock import has_reported
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
@@ -30,8 +29,6 @@ from mig.agent.lifecycle import State
 from mig.kernel import libc, procfs, watch_quota
 from mig.tasks import POLL_S
 from mig.trust import relay_control
-
-log = logging.getLogger(__name__)
 
 _FIRST_POLL_S = 0.001
 _REPORTED = ~(1 << signal.SIGCHLD - 1)
@@ -67,7 +64,7 @@ class SignalBarrier:
             self._deputies[key := next(self._keys)] = deputy
             deputy.watch_signals(self._epoll, libc.signalfd(), key, self.trigger)
         except OSError as e:
-            log.warning("input may overtake the signals to process %d: %r", deputy.deputy.pid, e)
+            losses.warn_of_shortage("its input may have overtaken a signal", e)
 
     def trigger(self) -> None:
         """Hold the next input and file replies as after a signal."""

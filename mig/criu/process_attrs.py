@@ -150,23 +150,26 @@ class Settings:
                     for tid in procfs.threads(pid):
                         os.sched_setaffinity(tid, cpus)
         for s, _, tid in self._here(pids):
-            try:
-                if s.io:
+            if s.io:
+                with _optional(s, "I/O priority"):
                     libc.ioprio_set(tid, s.io if trusted or s.io >> 13 != REAL_TIME_IO else HIGHEST_IO)
-                if s.slack != SLACK:
+            if s.slack != SLACK:
+                with _optional(s, "timer slack"):
                     Path(f"/proc/{tid}/timerslack_ns").write_text(str(s.slack))
-                if s.core != CORE:
+            if s.core != CORE:
+                with _optional(s, "core dump filter"):
                     Path(f"/proc/{tid}/coredump_filter").write_text(hex(s.core))
-                if s.slice:
+            if s.slice:
+                with _optional(s, "time slice"):
                     attributes = libc.sched_getattr(tid)
                     attributes.sched_runtime = s.slice
                     libc.sched_setattr(tid, attributes)
-                if s.timers:
+            if s.timers:
+                with _optional(s, "timers' deadlines", warns=True):
                     timers.rearm(tid, s.timers)
-                if s.cpus and at_home:
+            if s.cpus and at_home:
+                with _optional(s, "CPU affinity"):
                     os.sched_setaffinity(tid, s.cpus)
-            except OSError as e:  # an older kernel, or CPUs that are not there any more
-                log.warning("thread %d does not have all of its settings: %s", s.tid, e)
 
     @property
     def has_futexes(self) -> bool:
@@ -245,6 +248,8 @@ class Settings:
             for s in self.came or []:
                 if (s.rings or s.has_keys) and all(s is not other for other, _ in caught):
                     _report_loss(s, "io_uring" if s.rings else _KEYS, e)
+                elif s.personality and not isinstance(e, ProcessLookupError) and all(s is not other for other, _ in caught):
+                    losses.warn(f"process {s.tid} lost its personality in a move ({e.strerror or e})")
         finally:
             thaw()
         for s, t in caught:
@@ -324,6 +329,16 @@ def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
                 if area.start in starts:
                     area.flags &= ~MAP_LOCKED
             images.write_entries(path, magic, [mm])
+
+
+@contextlib.contextmanager
+def _optional(s: Setting, what: str, *, warns: bool = False) -> Iterator[None]:
+    """Go on if a setting cannot be made, as on an older kernel. ``warns``: the user is told, because the program may depend on it."""
+    try:
+        yield
+    except OSError as e:
+        tell = losses.warn if warns and not isinstance(e, ProcessLookupError) else log.warning
+        tell(f"thread {s.tid} lost its {what} in a move ({e.strerror or e})")
 
 
 def _report_loss(s: Setting, what: str, e: OSError) -> None:

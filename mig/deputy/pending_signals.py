@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import os
 import signal
 import struct
 from collections.abc import Callable, Iterable, Mapping
 
+from mig import losses
 from mig.deputy import link
 from mig.deputy.remote_syscalls import injecting
 from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv, process_vm_writev
 from mig.kernel.ptrace import ALL_SIGNALS, STOP_SIGNALS, InjectedError, Tracee, TraceeDied, stopped
-
-log = logging.getLogger(__name__)
 
 _SIGINFO = struct.Struct("=iii4xiIQ96x")
 """``siginfo_t``: si_signo, si_errno, si_code, si_pid, si_uid and si_value."""
@@ -123,7 +121,7 @@ class DumpedSignals:
                 try:
                     self._taken[pid] = take(pid, [1 << (sig - 1) for sig in forwarded])
                 except OSError as e:
-                    log.warning("the pending signals of process %d stay in its original: %s", pid, e)
+                    losses.warn_of_shortage(f"process {pid} may have missed a signal during its move", e)
         for pid in continued:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
@@ -137,7 +135,7 @@ class DumpedSignals:
                     thread.setsigmask(self._masks[pid] | _CONT)
                 return not (thread.is_group_stopped or status.shd_pending & _STOPS)
         except OSError as e:
-            log.warning("a SIGCONT for process %d may be missed during its move: %s", pid, e)
+            losses.warn_of_shortage(f"process {pid} may have missed a SIGCONT during its move", e)
             return False
 
     def give_back(self) -> None:

@@ -15,6 +15,7 @@ from mig.network.queue import Packet
 from mig.network.rules import of_port
 from mig.network.sender import Sender
 from mig.network.used_ports import Bound, bind_tcp
+from mig.os_errors import shortage
 
 log = logging.getLogger(__name__)
 
@@ -194,6 +195,8 @@ class ReservedPorts:
             try:
                 self._take(Endpoint(protocol, (address, port), True))
             except OSError as e:
+                if shortage(e):  # the next review tries again
+                    raise
                 if e.errno != errno.EADDRINUSE:
                     log.warning("%s port %d is not reserved for the guest: %s", protocol.upper(), port, e)
                     break

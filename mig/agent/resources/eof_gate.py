@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
+from mig import losses
 from mig.channels.base import reopen
 from mig.kernel import inotify, process_scan, procfs
 from mig.kernel.tracepoints import close_later
 from mig.tasks import Tasks
-
-log = logging.getLogger(__name__)
 
 _CHECK_S = 5.0
 """Seconds between two checks that a writer exists, in case its close was not reported."""
@@ -58,7 +56,7 @@ class EofGates:
                     return
                 stack.callback(os.close, reopen(place, os.O_WRONLY))
             except OSError as e:
-                log.warning("the end of %s may overtake a signal: %r", target, e)
+                losses.warn_of_shortage("the end of its input may have overtaken a signal", e)
                 return
             loop.add_reader(watcher.fd, is_closed.set)
             try:

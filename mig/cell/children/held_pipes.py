@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import socket
 import stat
 from collections.abc import Callable, Collection
 
+from mig import losses
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import HARMLESS_SIGNALS
-
-log = logging.getLogger(__name__)
 
 _EXAMINED, _MOST_HELD = 64, 512
 """How many of a process's lowest descriptors are examined, and how many pipes are held in all."""
@@ -51,7 +49,7 @@ class HeldPipes:
                 with contextlib.suppress(FileNotFoundError):  # it was closed
                     self._hold_one(pid, fd, f"/proc/{thread}/fd/{fd}", is_fatal=is_fatal)
         except OSError as e:
-            log.info("the pipes of process %d are not held: %r", pid, e)
+            losses.warn_of_shortage("one of its processes may have seen the end of a pipe before a signal for its group", e)
 
     def _hold_one(self, pid: int, fd: int, link: str, *, is_fatal: bool) -> None:
         if (target := os.readlink(link)) in self._held or len(self._held) >= _MOST_HELD:

@@ -148,7 +148,7 @@ class CellNetwork:
             if self._ports is not None:
                 self._ports.change(lent)
         except OSError as e:  # the keeper would take it for the end of its link, and end the guest
-            log.error("the cell could not follow a change of home's network: %s", e)
+            losses.warn_of_shortage("it has missed a change of home's addresses or routes", e)
 
     def deliver(self, packet: bytes) -> None:
         """Inject an oversized datagram from home into the cell. See :mod:`mig.network.oversized`."""
