@@ -83,7 +83,7 @@ class ControlSocket:
         try:
             async with self._locks[s], asyncio.timeout(timeouts.LOCAL()):
                 await wire.asend(s, **m)
-        except OSError, TimeoutError, KeyError:
+        except (OSError, TimeoutError, KeyError):
             self._watching.discard(s)
             with contextlib.suppress(OSError):
                 s.shutdown(socket.SHUT_RDWR)  # a partial message may have been sent; the client must reconnect
@@ -99,7 +99,7 @@ class ControlSocket:
                         await self._send(s, self._unsent.popleft().to_map())
                 else:
                     self._tasks.spawn(self._order(m, s))
-        except EOFError, OSError:
+        except (EOFError, OSError):
             pass
         finally:
             self._watching.discard(s)

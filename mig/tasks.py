@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import time
@@ -132,14 +133,19 @@ class Tasks:
         return t
 
     def supervise(self, part: Callable[[], Awaitable[None]]) -> asyncio.Future[None]:
-        """Run ``part`` like :meth:`spawn`, and restart it a second after each exception, until it returns."""
+        """Run ``part`` like :meth:`spawn`, and restart it a second after each exception, until it returns.
+
+        ``on_error`` gets only the first, so that a lasting cause does not flood the events.
+        """
 
         async def run() -> None:
-            while True:
+            for failures in itertools.count():
                 try:
                     return await part()
                 except Exception as e:
-                    self._report(e)
+                    log.exception("a background task failed, and restarts")
+                    if not failures and self._on_error is not None:
+                        self._on_error(e)
                 await asyncio.sleep(_RESTART_S)
 
         return self.spawn(run())
@@ -147,12 +153,9 @@ class Tasks:
     def _done(self, t: asyncio.Task[Any]) -> None:
         self._running.discard(t)
         if not t.cancelled() and (error := t.exception()) is not None:
-            self._report(error)
-
-    def _report(self, error: BaseException) -> None:
-        log.error("a background task failed", exc_info=error)
-        if self._on_error is not None:
-            self._on_error(error)
+            log.error("a background task failed", exc_info=error)
+            if self._on_error is not None:
+                self._on_error(error)
 
     def cancel(self) -> None:
         """Cancel all but the task that calls this."""

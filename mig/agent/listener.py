@@ -137,7 +137,7 @@ class KeeperListener:
             try:
                 _, peer = await asyncio.wait_for(links.authenticate(spare), timeouts.PROOF())
                 m = await wire.arecv(spare)
-            except OSError, EOFError, TimeoutError:
+            except (OSError, EOFError, TimeoutError):
                 return  # the keeper has had no use for it
             unless_used.pop_all()
         await self._admit(spare, peer, m, peer.name)

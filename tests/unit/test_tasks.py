@@ -69,4 +69,4 @@ def test_a_supervised_task_restarts_until_it_returns(monkeypatch: pytest.MonkeyP
         await tasks.Tasks(reported.append).supervise(part)
 
     asyncio.run(run())
-    assert list(map(type, reported)) == [ValueError, KeyError]
+    assert not failures and list(map(type, reported)) == [ValueError]

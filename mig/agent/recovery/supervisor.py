@@ -437,7 +437,7 @@ class Supervisor:
         self._check_placeholder(old)
         try:
             state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
-        except CannotMove, Damaged:
+        except (CannotMove, Damaged):
             old.clear_restart()  # a retry would fail in the same way
             raise
         for warning in state.warnings:

@@ -139,7 +139,7 @@ class Services:
             await _readable(listener)
             try:
                 s, _ = listener.accept()
-            except BlockingIOError, ConnectionError:
+            except (BlockingIOError, ConnectionError):
                 continue
             except OSError as e:  # a shortage; the connection stays in the backlog
                 log.warning("accept: %s", e)
@@ -226,7 +226,7 @@ def _refuse_writes(end: socket.socket) -> bool:
     try:
         end.shutdown(socket.SHUT_RD)
         return bool(end.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
-    except BlockingIOError, ConnectionError:
+    except (BlockingIOError, ConnectionError):
         return False
 
 
