@@ -78,7 +78,7 @@ class InputHeld:
 
 @record(frozen=True)
 class InputReleased:
-    """The keeper of ``epoch`` has thawed the guest."""
+    """The keeper of ``epoch`` has thawed the guest, after a checkpoint or a rollback. Its signals must precede its input."""
 
     epoch: int
 
@@ -421,7 +421,7 @@ class Life(NamedTuple):
             case InputHeld(epoch=epoch) if epoch == self.epoch and not self.is_moving:
                 return self._replace(is_dumping=True)
             case InputReleased(epoch=epoch) if epoch == self.epoch:
-                return self._replace(is_dumping=False)
+                return self._replace(is_dumping=False, is_input_held=False)
             case InputHeld(epoch=epoch):
                 return self._replace(is_input_held=self.is_moving and epoch == self.source == self.epoch)
             case Arrived(epoch=epoch, host=host, stored=stored) if epoch > self.epoch:

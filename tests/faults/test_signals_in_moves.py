@@ -77,6 +77,21 @@ def test_nor_does_an_end_that_is_on_its_way_when_home_holds_the_input(lab: LabUn
 
 
 @pytest.mark.thorough
+def test_nor_does_it_after_a_rollback(lab: LabUnderTest, faults: Faults) -> None:
+    with servant(lab) as home, ThreadPoolExecutor(1) as pool:
+        pid = home.ask(f"(p := subprocess.Popen(['mosrun', '-N', 'n2', 'python3', '-Sc', {_READER!r}], stdin=-1, stdout=-1)).pid")
+        home.do("p.stdout.readline()")
+        faults.set("n2", "after_dump", "hang")
+        faults.set("n3", "at_barrier", "fail")
+        move = pool.submit(migrate, lab, pid, "n3")
+        faults.wait("n2", "after_dump")
+        home.do("p.terminate(); p.stdin.close()")
+        faults.clear("n2", "after_dump")
+        assert move.exception() is not None
+        assert home.ask("p.stdout.read(), p.wait()") == (b"", 9)
+
+
+@pytest.mark.thorough
 def test_nor_does_it_while_a_child_is_split_off(lab: LabUnderTest, faults: Faults) -> None:
     with servant(lab) as home, ThreadPoolExecutor(1) as pool:
         program = f"import subprocess; print(subprocess.Popen(['sleep', '600'], stdin=-3, stdout=-3, stderr=-3).pid, flush=True); {_READER}"
