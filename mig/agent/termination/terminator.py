@@ -148,6 +148,8 @@ class Terminator:
 
     async def _wait_for_write_back(self, order: home.Kill) -> bool:
         """Return whether the host has confirmed the guest's death. The timeout restarts while the file server is busy."""
+        if not _has_keeper(self._guest.life):  # then it may have no file server either
+            return True
         server = self._resources.files.proc.pid
         before = progress.used(server)
         try:
