@@ -43,7 +43,7 @@ def warn(message: str) -> None:
 
 
 def warn_of_shortage(message: str, error: OSError) -> None:
-    """Log ``message``, and warn of it if ``error`` is a lack of resources. Other errors mean that the case does not arise."""
+    """Log ``message``, and warn of it if ``error`` is a lack of resources. Other errors are only logged."""
     (warn if shortage(error) else log.warning)(f"{message} ({error.strerror or error})")
 
 

@@ -109,8 +109,9 @@ async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> 
     while True:
         try:
             await part()
-        except Exception:
+        except Exception as e:
             log.exception("%s failed, and restarts in %g s", getattr(part, "__qualname__", part), again_s)
+            losses.warn_unhandled(e)
         await asyncio.sleep(again_s)
 
 

@@ -14,7 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.agent.exit_latch import ExitLatch
 from mig.deputy import link, orphan, pending_signals
 from mig.deputy.convert import Deputy
@@ -42,11 +42,15 @@ def signal_deputy(deputy: int, sig: int, origin: Origin | None) -> None:
 
 def as_sent(s: link.Signal, receiver: int) -> link.Signal:
     """Return a signal with its sender's user ID outside the user namespace of ``receiver``, and a relayed kill(2) with its own code."""
-    with contextlib.suppress(OSError):  # it has exited; or a shortage, which must not lose the signal
+    try:
         s = dataclasses.replace(s, uid=procfs.outer_uid(receiver, s.uid))
         # Users can set the mark too, but only to name themselves.
         if (s.code, s.error) == (link.SI_QUEUE, link.RELAYED_KILL) and procfs.status(receiver).uids[0] == s.uid:
             s = dataclasses.replace(s, code=link.SI_USER)
+    except ProcessLookupError:
+        pass
+    except OSError as e:  # the signal is still forwarded
+        losses.warn_unhandled(e)
     return s
 
 

@@ -4,7 +4,7 @@ Each event of a cgroup adds about 0.1 µs to every context switch into or out of
 Opening one takes some 75 µs for each CPU, so a keeper reuses them for its next guest (:func:`keeping`).
 
 A BPF program would avoid both costs, but loses hits: on a preemptible Linux 7.2 or later, the kernel skips it while another task on that
-CPU is preempted inside it.
+CPU is preempted inside it (not tested).
 """
 
 from __future__ import annotations

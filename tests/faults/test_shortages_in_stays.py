@@ -112,3 +112,16 @@ def test_the_guest_goes_on(lab: LabUnderTest, ill: Illness, node: str) -> None:
             assert status == 0 and ("mosrun: " in said[name] or not has_failed), name
     if ill is no_descriptors:
         assert f"on {node}, a helper has had an error (too many files are open)" in said["child"]
+
+
+@pytest.mark.thorough
+def test_a_root_that_exits_before_its_child_gets_the_warning(lab: LabUnderTest) -> None:
+    with servant(lab) as guest:
+        guest.move("n2")
+        child = guest.ask("subprocess.Popen(['sleep', '600'], stdin=-3, stdout=-3, stderr=-3).pid")
+        with no_descriptors(lab, HOME):
+            time.sleep(ILL_S)
+        guest.begin("os._exit(0)")
+        assert guest.wait() == 0
+        lab.signal(HOME, child, signal.SIGTERM)
+        assert f"python3 ({guest.pid}): on {HOME}, a helper has had an error" in guest.last_words()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 
 import pytest
 
-from mig import tasks
+from mig import losses, tasks
 from mig.tasks import lasting, paced, poll
 
 
@@ -70,3 +71,17 @@ def test_a_supervised_task_restarts_until_it_returns(monkeypatch: pytest.MonkeyP
 
     asyncio.run(run())
     assert not failures and list(map(type, reported)) == [ValueError]
+
+
+def test_the_failure_of_a_lasting_loop_is_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(losses, "_has_unhandled", False)
+    losses.take_warnings()
+    failures = [asyncio.CancelledError(), OSError(errno.EMFILE, "Too many open files")]
+
+    async def part() -> None:
+        raise failures.pop()
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(lasting(part, 0.001))
+    (warning,) = losses.take_warnings("n2")
+    assert warning.startswith("on n2, a helper has had an error (too many files are open)")

@@ -6,11 +6,11 @@ Its parent in the cell is a placeholder, which does not exit while it wants one.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 from collections.abc import Callable
 
+from mig import losses
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
@@ -72,9 +72,13 @@ class ParentDeath:
             return None
         if self._parent.agent:
             return self._guest.facts.ppid if self._parent.is_orphan else None
-        with contextlib.suppress(OSError):  # the root has exited; or a shortage, after which a pong tells
+        try:
             if not self._is_orphan and self._first_parent > 1 and procfs.stat(self._guest.pid).ppid != self._first_parent:
                 self._is_orphan = _has_exited(self._first_parent)
+        except ProcessLookupError:  # the root has exited
+            pass
+        except OSError as e:  # a signal may be waiting for this check; a later pong tells of the exit
+            losses.warn_unhandled(e)
         return self._first_parent if self._is_orphan else None
 
     def set_signal(self, sig: int) -> None:
@@ -101,7 +105,8 @@ class ParentDeath:
         try:
             if s.code != link.SI_USER or s.pid != self._guest.facts.ppid or not _has_exited(s.pid):
                 return False
-        except OSError:  # a shortage, which must not lose the signal
+        except OSError as e:  # the signal is still forwarded
+            losses.warn_unhandled(e)
             return False
         is_first = s.sig not in self._from_deputy
         self._from_deputy.add(s.sig)

@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Awaitable, Callable
 
-from mig import job_stderr
+from mig import job_stderr, losses
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.split.relatives import job_root
@@ -39,6 +39,13 @@ class ExitReport:
         if text not in self._warnings and (len(self._warnings) < MAX_WARNINGS or (unreliable and not self.unreliable)):
             self._warnings.append(text)
         self.unreliable |= unreliable
+
+    def take_losses(self) -> None:
+        """Add what this agent has reported to :mod:`mig.losses`."""
+        for loss in losses.take(self._guest.node.name):
+            self.warn(loss, unreliable=True)
+        for warning in losses.take_warnings(self._guest.node.name):
+            self.warn(warning, unreliable=False)
 
     def reset(self) -> None:
         """Forget the warnings that the root's exit has reported."""

@@ -105,6 +105,7 @@ class RootExit:
         may_restart = await self._supervisor.on_root_exit(status)
         if g.life.state is State.ACTIVE and (unwritten := self._resources.conflicts.unwritten):
             self._report.warn(unwritten, unreliable=True)
+        self._report.take_losses()
         what = f"{g.facts.comm} ({g.pid})"
         if g.life.state is State.ACTIVE and may_restart and self._substitution is None and (keeper := self._keepers.current) is not None:
             await self._report.print_through_survivors(what, keeper)

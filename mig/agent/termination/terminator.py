@@ -76,10 +76,9 @@ class Terminator:
             self._children.check_pids()
             self._children.check_signals()
             losses.report(*externals.check_offsets())
-        for loss in self._resources.losses() + losses.take(g.node.name):
+        for loss in self._resources.losses():
             self._report.warn(loss, unreliable=True)
-        for warning in losses.take_warnings(g.node.name):
-            self._report.warn(warning, unreliable=False)
+        self._report.take_losses()
         is_cut_off = not status and externals.missed_sigpipe(lambda text: self._report.warn(text, unreliable=False))
         reported = int(signal.SIGPIPE) if is_cut_off else self._report.status(status)
         with g.reporting_errors():
