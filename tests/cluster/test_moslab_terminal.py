@@ -26,8 +26,8 @@ def test_a_shell_on_a_terminal(bare_lab: Any) -> None:
     s.expect_exact("$ ")
     s.sendline("echo =$?=")
     s.expect_exact("=130=")
+    s.expect_exact("$ ")  # just before its prompt, readline reads the size and writes it back, which would undo a resize
     s.setwinsize(41, 101)
-    s.expect_exact("$ ")
     s.sendline("stty size")
     s.expect_exact("41 101")
     s.sendline("sleep 1000")
