@@ -82,7 +82,7 @@ class LateHolders:
 
     def _refresh(self, root: int, inside: Set[int], helpers: Set[int], *, file_servers: bool) -> None:
         before, self._outside = self._outside, {}
-        relatives, roots_session = process_scan.ancestors(root), process_scan.session(root)
+        relatives, roots_session = set(process_scan.ancestors(root)), process_scan.session(root)
 
         def active() -> Iterator[int]:
             for pid in process_scan.pids(inside):

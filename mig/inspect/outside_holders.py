@@ -127,7 +127,7 @@ class OutsideHolders:
         def is_relative(pid: int) -> bool:
             return root is not None and (pid in ancestors or process_scan.session(pid) == root.sid)
 
-        ancestors = process_scan.ancestors(root.pid) if root else set()
+        ancestors = set(process_scan.ancestors(root.pid) if root else ())
         for pid, targets in open_files.scan(
             self._inside, named=bool(paths), file_servers=has_any_holder, is_likely=is_relative, wanted=wanted, cached=not has_any_holder,
             among=self._among, inodes={f.ino for files in self._by_file.values() for _, f in files},

@@ -288,7 +288,7 @@ def others(
 
 def _is_outside(pid: int, roots: Collection[int]) -> bool:
     # a process that is gone seems to have no ancestors
-    return not roots or (process_scan.ancestors(pid).isdisjoint(roots) and procfs.state(pid) is not None)
+    return not roots or (set(process_scan.ancestors(pid)).isdisjoint(roots) and procfs.state(pid) is not None)
 
 
 def _is_writable(mapping: str) -> bool:

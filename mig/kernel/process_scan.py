@@ -31,13 +31,13 @@ def pids(but: Container[int] = ()) -> Iterator[int]:
                 yield pid
 
 
-def ancestors(pid: int) -> set[int]:
-    """Return the ancestors of a process, as far as they are in our PID namespace and do not exit meanwhile."""
-    found: set[int] = set()
+def ancestors(pid: int) -> list[int]:
+    """Return the ancestors of a process, parent first, as far as they are in our PID namespace and do not exit meanwhile."""
+    found: dict[int, None] = {}
     with contextlib.suppress(ProcessLookupError):
         while (pid := procfs.stat(pid).ppid) and pid not in found:
-            found.add(pid)
-    return found
+            found[pid] = None
+    return list(found)
 
 
 def session(pid: int) -> int:

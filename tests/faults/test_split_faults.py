@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults, nothing_left
 from tests.support.faults.helpers import only
-from tests.support.lab.helpers import Servant, Shell, migrate, node_of, where
+from tests.support.lab.helpers import GUESTS, Servant, Shell, migrate, node_of, servant, where
 from tests.support.lab.split import child, parent, wait_until_listed
 
 BEFORE_COMMIT = [("n3", "before_prepare"), ("n2", "before_freeze"), ("n2", "after_freeze"), ("n2", "after_dump"), ("n2", "mid_transfer")]
@@ -282,3 +282,24 @@ def test_the_death_of_the_guest_s_file_server_spares_a_part_after_its_commit(
         lab.wait_for(lambda: copies(lab) == ["n1"], "the part lives on")
         lab.signal("n1", pid, signal.SIGTERM)
     nothing_left(lab)
+
+
+@pytest.mark.thorough
+def test_a_split_waits_for_the_memory_of_its_guest(lab: LabUnderTest, faults: Faults) -> None:
+    """Until then the child's PID at home is its frozen original, and no guest lists it."""
+    with servant(lab) as s, ThreadPoolExecutor(1) as background:
+        s.do((GUESTS / "splittable.py").read_text() + "\nmemory = bytearray(os.urandom(64 << 20))")
+        pid = s.ask(f"start({COUNTER!r})")
+        assert s.ask(f"ask({pid}, 'next(count)')") == 0
+        faults.set("n2", "mid_postcopy", "hang")
+        lab.run("n1", ["migrate", "--mode", "post-copy", str(s.pid), "n2"], check=True)
+        faults.wait("n2", "mid_postcopy")
+        refusal = lab.run("n1", ["migrate", str(pid), "n3"])
+        assert refusal.returncode == 3, refusal.stderr
+        assert "memory is still arriving on n2" in refusal.stderr
+        split = background.submit(lab.run, "n1", ["migrate", str(pid), "n3"])
+        assert not wait([split], timeout=1).done
+        faults.clear("n2", "mid_postcopy")
+        assert split.result().returncode == 0, split.result().stderr
+        runs_once(lab, s, pid, "n3", 1)
+        ends(lab, s, pid)

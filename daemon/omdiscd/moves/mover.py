@@ -37,6 +37,7 @@ from omdiscd.guests.registry import Guests, Link
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.node_facts import restores
 from omdiscd.load.sampler import Sampler
+from omdiscd.moves import splits
 from omdiscd.moves.orders import Answers, at_home, from_host
 from omdiscd.moves.reservations import reservation
 from omdiscd.moves.targets import Targets
@@ -124,7 +125,7 @@ class Mover:
             return found
         if parts and len(status.nspid) > 1 and (host := self._keeper_above(pid)) is not None and (k := host.state) is not None:
             return Subject(pid, (status.uids[0], status.uids[2]), st.comm, me, k.home, keeper=host, body=pid, parent=host)
-        if parent is not None and (root := parent.state) is not None:
+        if (parent := parent or splits.agent_above(self.guests, pid)) is not None and (root := parent.state) is not None:
             if pid in root.survivors and (found := self._guest(root.pid, (status.uids[0], status.uids[2]))):
                 return found
             if parts:
@@ -399,17 +400,11 @@ class Mover:
             await progress(STARTING, f"{s.comm} ({s.pid}): omdiscd has just started on {s.where}, its helpers are getting ready")
 
         if s.parent is not None and s.keeper is None:
-            await self._await_no_agent(s.pid)
+            await splits.wait_until_ready(self.guests, self.spawner, s.pid, s.parent)
         agent = s.agent or (await self.spawner.agent(s.pid, starting, key, starter) if s.keeper is None else None)
         if agent is None:
             return from_host(self.targets.find(s.home), s.home_pid, s.where, order, silence)
         return at_home(agent, order, silence)
-
-    async def _await_no_agent(self, pid: int) -> None:
-        """Wait, with a timeout, until the agent of a failed split has exited: it takes no second order."""
-        deadline = time.monotonic() + timeouts.LOCAL()
-        while (self.guests.agent(pid) or self.spawner.starting(pid)) and time.monotonic() < deadline:
-            await asyncio.sleep(_POLL)
 
     async def lock_at_home(self, s: Subject, on: bool) -> None:
         """Lock or unlock a guest that runs here and belongs to another node."""
