@@ -17,6 +17,7 @@ from mig.agent.stall_reason import Cause, StallReasons
 from mig.control_socket import ControlSocket, Order
 from mig.inspect.facts import gather
 from mig.kernel import pidfd, procfs
+from mig.migration.tree_lock import TreeLock
 from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId
 from mig.os_errors import failure
 from mig.tasks import Tasks
@@ -46,6 +47,8 @@ class HomeGuest:
         """Whether the job was resumed from a checkpoint by another process than its parent."""
         self.forgoes_devices = False
         """Whether it stays on its host when it opens a device of home's: its user has sent it there, or it has failed to return."""
+        self.tree_lock = TreeLock()
+        """Held from the order for a first move until that has failed, or deputies have replaced all originals."""
         self.life = Life()
         self.tasks = Tasks(self.report_error)
         self.row = GuestState(

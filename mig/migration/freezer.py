@@ -8,6 +8,7 @@ import os
 import random
 import socket
 import time
+from collections.abc import Iterable
 
 from mig import losses, timeouts
 from mig.cpu import compatibility, frames, programs
@@ -22,6 +23,7 @@ from mig.kernel import eventfd, libc, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.migration import unix_queues
 from mig.migration.comparisons import Comparisons
+from mig.migration.errors import Changed
 from mig.migration.peer import Destination
 from mig.migration.sandboxed_source import SandboxedSource
 from mig.model import NodeInfo, ProcessFacts
@@ -255,6 +257,13 @@ class Freezer:
             if all(p in members or procfs.state(p) in (None, "Z", "X") for p in self.members()):
                 return
             time.sleep(POLL)
+        self.check_captured(self.members())
+
+    def check_captured(self, pids: Iterable[int]) -> None:
+        """Raise :class:`Changed` if one of these processes lives outside the group, where the freeze does not hold it."""
+        for pid in set(pids).difference(self.group.procs()):
+            if not procfs.is_dying(pid):
+                raise Changed(f"its process {procfs.inner(pid)} has changed its cgroup during the move", hint="try again")
 
     async def block_signals(self) -> None:
         """After the commit, keep signals from killing the originals."""
@@ -262,9 +271,12 @@ class Freezer:
 
     def thaw(self, *, stays_frozen: bool = False) -> None:
         """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
+        calls = self.calls
         try:
+            frozen = set(self.group.procs())
+            calls = [c for c in calls if c.pid in frozen]  # one that has left the group is in another call by now
             self.signals.give_back()
             while self.ignoring_trap:
                 signals.ignore_trap(self.ignoring_trap.pop())
         finally:
-            restart_syscalls.restart_and_thaw(self.calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)
+            restart_syscalls.restart_and_thaw(calls, self.group.begin_to_freeze if stays_frozen else self.group.thaw)

@@ -433,6 +433,7 @@ class SourceBase(Freezer):
             raise MoveFailed("it was killed while it was frozen")
         if not self.group.is_frozen():
             raise MoveFailed("somebody thawed its cgroup meanwhile")
+        self.check_captured(self.targets)
         if self._files is not None and (name := self._files.replaced()):
             raise renamed_error([name])
         self._refuse_holders()

@@ -19,6 +19,7 @@ from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
 from mig.migration import starter
+from mig.migration.tree_lock import Overlap, TreeLock
 from mig.model import GuestState, NodeInfo
 from mig.tasks import beat
 from omdiscd.events import Events
@@ -139,7 +140,20 @@ class Jobs:
         """
         await self.spawner.ready()
         link = starter.take_link(job.pid, offer) if offer >= 0 and to.starts and not job.save_s else None
-        self._track(await self._hold(job, to) if link is None else self._start_by_exec(job.pid, to, link, _CHOSEN))
+        if link is not None:
+            self._track(self._start_by_exec(job.pid, to, link, _CHOSEN))
+            return
+        lock = TreeLock()
+        try:
+            lock.acquire(job.pid, is_held=True)
+            work = await self._hold(job, to, lock)
+        except BaseException as e:
+            lock.release()
+            if job.save_s or not isinstance(e, Overlap):  # as a part of its ancestor's guest, it would get no checkpoints
+                raise
+            self._report_at_home(job.pid, to, e)
+        else:
+            self._track(work)
 
     async def start_step(self, pid: int, to: NodeInfo, link: socket.socket, reason: str) -> bool:
         """Start the descendant of a job that offers ``link`` on ``to``, and return whether it has arrived."""
@@ -169,8 +183,8 @@ class Jobs:
         log.warning("job %d starts at home: %s", pid, e)
         self.events.add("job", pid=pid, home=self._me().name, to=to.name, outcome="starts at home", reason=_reason(e))
 
-    async def _hold(self, job: Job, to: NodeInfo) -> Awaitable[None]:
-        """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then."""
+    async def _hold(self, job: Job, to: NodeInfo, lock: TreeLock) -> Awaitable[None]:
+        """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then, and releases ``lock``."""
         group = hierarchies.captured(job.pid)
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
@@ -186,10 +200,10 @@ class Jobs:
                 os.kill(child, signal.SIGKILL)  # it has not ended, so the pid is its own; the kernel detaches it from the job
             await asyncio.to_thread(release, Cgroup(group))
             raise
-        return self._send_away(job, to, Cgroup(group), child, reader, writer)
+        return self._send_away(job, to, Cgroup(group), child, reader, writer, lock)
 
     async def _send_away(
-        self, job: Job, to: NodeInfo, group: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, job: Job, to: NodeInfo, group: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lock: TreeLock
     ) -> None:
         given, terminal = False, -1
         self._held.add(job.pid)
@@ -213,6 +227,7 @@ class Jobs:
                     await asyncio.wait_for(reader.read(), timeouts.HOLDER())
                 except TimeoutError:
                     raise CannotMove("the helper that held the job at its start did not release it; it stays at home") from None
+                lock.release()
 
             async def taken_over(step: str, text: str) -> None:
                 if step != STARTING:
@@ -235,6 +250,7 @@ class Jobs:
                     os.kill(holder, signal.SIGKILL)
             await asyncio.to_thread(release, group)
         finally:
+            lock.release()
             self._held.discard(job.pid)
             writer.close()
             if terminal >= 0:

@@ -33,6 +33,7 @@ from mig.agent.split.relatives import Relatives
 from mig.agent.stall_reason import Cause
 from mig.control_socket import Reply
 from mig.criu.log import CriuKilled
+from mig.deputy import orphan
 from mig.deputy.convert import Deputy
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.homefs.locks.killed_cell import describe_freed_locks
@@ -94,6 +95,8 @@ class MoveCoordinator:
             g.forgoes_devices = not wanted.auto
         g.post(MoveAdvanced(Move.RUNNING))
         try:
+            if not g.life.epoch and wanted.parent is None:
+                g.tree_lock.acquire(g.pid, is_held=order.held is not None)
             if wanted.kind != "store" and g.node.name in (g.row.where, order.to.name):
                 cgroups.check_thawed(g.pid, f"{g.name} cannot be moved")
             first = self._leave_parent if wanted.parent is not None else self._leave_home if g.starter is None else self._start
@@ -106,6 +109,8 @@ class MoveCoordinator:
         finally:
             for loss in losses.take(g.node.name) if g.life.epoch else ():  # before the end of the move lets the guest's exit be reported
                 self._resources.conflicts.notify(home.Notice(kind="error", text=loss, unreliable=True))
+            if not g.life.epoch:
+                g.tree_lock.release()
             g.post(MoveAdvanced(Move.NONE))
         result |= {"pid": g.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
         if was_stored:
@@ -120,6 +125,7 @@ class MoveCoordinator:
 
     async def close(self) -> None:
         self.parent.close()
+        self._guest.tree_lock.release()
         if self._source is not None:
             await self._source.close()
 
@@ -170,11 +176,18 @@ class MoveCoordinator:
         if result.outcome is Outcome.ARRIVED:
             self._begin_stay(order, source.facts)
             self._deputy.replace_starter(g.starter)
+            g.tasks.spawn(self._unlock_when_converted())
         await source.settled(result.outcome)
         await source.close()
         if result.outcome is not Outcome.ARRIVED:
             raise as_error(result, f"{g.name} could not be started on {to.name}", g.node.name, left="waiting")
         return {**result.times(), **source.moved()}
+
+    async def _unlock_when_converted(self) -> None:
+        delay = 0.005
+        while self._deputy.link is not None and not orphan.is_deputy(self._guest.pid):  # for long only if it is stopped
+            await asyncio.sleep(delay := min(2 * delay, 1.0))
+        self._guest.tree_lock.release()
 
     def _defer_eof(self) -> None:
         """Keep the end of the input behind the signals that the original has got since its dump, which only the deputy can report."""
@@ -224,6 +237,7 @@ class MoveCoordinator:
         with self._guest.reporting_errors():
             await self._deputy.release_memory()
         self._guest.update(holder=0)
+        self._guest.tree_lock.release()
         self._source = None
         await source.close()
         await self._guest.watchers.changed()

@@ -26,6 +26,7 @@ from mig.cpu import features, programs
 from mig.cpu.features import NOTHING, Abilities
 from mig.criu import file_offsets, images, pipe_data
 from mig.criu.sandbox_images import GIVEN, check_given
+from mig.deputy import orphan
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.faults import Fault, reach
@@ -262,6 +263,8 @@ class HomeSource(SourceBase):
                 with contextlib.suppress(ProcessLookupError):  # a member that ended meanwhile
                     if (g := cgroup.of(p)) != self.group.path:
                         self.old_groups[p] = g
+            if frozen := [g for g in set(self.old_groups.values()) if Cgroup(g).is_freeze_requested()]:  # by a move whose agent has died
+                raise CannotMove(f"{self.facts.comm} ({self.pid}) cannot be moved", reasons=[f"its cgroup {frozen[0]} is frozen"])
             self.journal.write(CAPTURED, groups=[(p, str(g)) for p, g in self.old_groups.items()])
             self.group.capture(lambda: procfs.tree(self.pid))
 
@@ -269,6 +272,8 @@ class HomeSource(SourceBase):
         """Raise :class:`Changed` if the frozen process shares more with others than when its cell was prepared."""
         if why := self.unfit():
             raise Changed(why)
+        if deputy := next(filter(orphan.is_deputy, self.targets), 0):  # the inspection may have preceded the tree's lock
+            raise Changed(f"its process {deputy} has left for another node while the move was prepared")
         if self._closed & _special(self.targets):
             raise Changed("it renumbered the descriptor of a pipe while the move was prepared", hint="try again")
         known = {e.key for e in self.facts.externals}

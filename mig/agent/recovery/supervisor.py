@@ -409,6 +409,7 @@ class Supervisor:
         await g.until(lambda life: not life.is_busy)
         g.post(lc.MoveAdvanced(lc.Move.SETTLING))
         try:
+            g.tree_lock.acquire(g.pid)
             old = CheckpointDir.named(order.checkpoint.partition("/")[0])
             async with exclusion.exclusive(old, g.node.name), hung_mounts.watched(old, g.show_hung_mount):
                 taken = await self._revive(order, old)
@@ -419,6 +420,7 @@ class Supervisor:
             g.post(lc.Finished())
             return
         finally:
+            g.tree_lock.release()
             g.post(lc.MoveAdvanced(lc.Move.NONE))
         text = f"it resumes from its checkpoint of {time.time() - taken:.0f} s ago{self._describe_old_files()}"
         await g.event("recover", "stored", reason=text)
