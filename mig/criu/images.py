@@ -192,6 +192,15 @@ def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[Interru
     return mended
 
 
+def complete_call(img_dir: str | os.PathLike[str], tid: int, result: int) -> None:
+    """Patch the image of a thread that is rewound to a system call, so that the call returns ``result`` instead of being repeated."""
+    path = Path(img_dir) / f"core-{tid}.img"
+    magic, (core,) = read_entries(path, layout.image("core").core_entry)
+    regs = core.thread_info.gpregs
+    regs.ip, regs.ax = regs.ip + 2, result
+    write_entries(path, magic, [core])
+
+
 def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]] | None = None) -> list[str]:
     """Patch the open files in the images for a restore on another node. Return the socket paths that the restore will unlink and bind.
 

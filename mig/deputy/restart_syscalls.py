@@ -132,9 +132,14 @@ def _restart_code(nr: int, futex: tuple[int, ...]) -> int:
     return ERESTARTNOHAND if nr in _NEVER_RESTARTED else ERESTARTSYS if nr in _RESTARTABLE else 0
 
 
+def is_at_syscall(tid: int, address: int) -> bool:
+    """Return whether the thread's program has a ``syscall`` instruction at this address."""
+    return _read(tid, address, 2) == _SYSCALL
+
+
 def _reenter(tid: int, regs: user_regs_struct) -> bool:
     """Change the registers of a rewound thread to those of an interrupted call, and return whether that was possible."""
-    if not (code := _restart_code(regs.rax, (regs.rsi, regs.r10))) or _read(tid, regs.rip, 2) != _SYSCALL:
+    if not (code := _restart_code(regs.rax, (regs.rsi, regs.r10))) or not is_at_syscall(tid, regs.rip):
         return False
     regs.orig_rax, regs.rax, regs.rip = regs.rax, code, regs.rip + 2
     return True

@@ -50,7 +50,7 @@ from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import SourcesPart
-from mig.migration import flag_check, home_locks, image_checks, mapped_locks, pause_warmup, workdir
+from mig.migration import blocked_connects, flag_check, home_locks, image_checks, mapped_locks, pause_warmup, workdir
 from mig.migration.errors import Changed, renamed_error
 from mig.migration.file_identity import FileIdentities
 from mig.migration.freezer import Freezer
@@ -299,6 +299,7 @@ class SourceBase(Freezer):
         if self._is_restored_there and any(s.has_keys for s in self.forgotten):
             self.dest.check_protection_keys()
         signals.ignore_trap_in_images(self.img, map(procfs.inner, self.ignoring_trap))
+        blocked_connects.complete(self.img, cores, self.targets, self.inet)
         image_checks.check(self.img, cores, self.targets, {e.key for e in self.facts.externals})
         if not self._is_restored_there:
             image_checks.check_descriptors(self.targets)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import select
+import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,6 +14,7 @@ from mig.kernel import libc, procfs
 from tests.faults.conftest import HOME
 from tests.support.faults.helpers import only
 from tests.support.lab.helpers import servant
+from tests.support.lab.split import pid_on, state_on
 from tests.support.waiting import some
 
 POINT = "before_packets_held"
@@ -60,3 +63,43 @@ def test_it_reads_what_an_unmoved_process_would(lab, faults, source, event):
         result = moved.result()
         assert result.returncode == 0 if event == "reset" else "urgent data" in result.stderr, result.stderr
         assert guest.ask("read_all()") == expected
+
+
+FULL_BACKLOG = """
+import socket
+listener = socket.create_server(('127.0.0.1', 0), backlog=0)
+first = socket.create_connection(listener.getsockname())
+"""
+NR_CONNECT = "42"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "result"),
+    some(
+        [((), "n2", 0), (("n2",), "n3", 0), (("n2",), "home", 0), ((), "n2", errno.ECONNREFUSED), (("n2",), "n3", errno.ECONNREFUSED)],
+        ((), "n2", 0), others=pytest.mark.thorough,
+    ),
+)  # fmt: skip
+@pytest.mark.parametrize("waits", ["here", pytest.param("since its last move", marks=pytest.mark.thorough)])
+def test_a_blocked_connect_returns_the_result_of_its_handshake(lab, before, after, result, waits):
+    """The process is stopped, so that the handshake ends before it can return from the call, as it may after a freeze."""
+    with servant(lab) as guest, servant(lab) as peer:
+        peer.do(FULL_BACKLOG)  # the kernel drops the guest's SYN
+        guest.do("import socket; c = socket.socket()")
+        for node in before if waits == "here" else ():
+            guest.move(node)
+        guest.begin(f"c.connect_ex({peer.ask('listener.getsockname()')!r})")
+        node = before[0] if before and waits == "here" else HOME
+        lab.wait_for(lambda: lab.path(node, f"/proc/{pid_on(lab, node, guest.pid)}/syscall").read_text().split()[0] == NR_CONNECT)
+        lab.signal(HOME, guest.pid, signal.SIGSTOP)
+        lab.wait_for(lambda: state_on(lab, node, pid_on(lab, node, guest.pid)) == "T")
+        for node in before if waits != "here" else ():
+            guest.move(node)
+        peer.do("listener.close()" if result else "listener.accept(); c = listener.accept()[0]; c.send(b'hello')")
+        table = lab.path(node, f"/proc/{pid_on(lab, node, guest.pid)}/net/tcp")
+        lab.wait_for(lambda: "02" not in [row.split()[3] for row in table.read_text().splitlines()], "no socket is in SYN_SENT")
+        moved = lab.run(HOME, ["migrate", str(guest.pid), after])
+        assert (moved.returncode, "connect has just failed" in moved.stderr) == ((4, True) if result else (0, False)), moved.stderr
+        lab.signal(HOME, guest.pid, signal.SIGCONT)
+        assert guest.answer() == result
+        assert result or guest.ask("c.recv(9)") == b"hello"
