@@ -179,6 +179,8 @@ class HomeNetwork:
             )
             if now_kept != kept:
                 self._owner.keeps(self._kept.listed())
+                if new := {port for port in self._kept.ports("tcp") if of_port("tcp", port) not in kept}:
+                    asyncio.get_running_loop().run_in_executor(None, sockets.end_time_waits, new)  # each would cost a client a SYN
         if self._away and (now := self._as_it_is()) != self._lent:
             self._lent = now
             self._owner.lend(now)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import logging
 import socket
+import struct
 from collections.abc import Callable, Collection, Container
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from mig.os_errors import shortage
 log = logging.getLogger(__name__)
 
 Local = tuple[str, int]
+_SO_ATTACH_FILTER, _BPF_RET = 26, 6
 _EXTENSIONS = (socket.IPPROTO_HOPOPTS, socket.IPPROTO_ROUTING, socket.IPPROTO_FRAGMENT, socket.IPPROTO_DSTOPTS)
 
 
@@ -84,6 +87,9 @@ class ReservedPorts:
             with contextlib.suppress(OSError):  # a port at which it has accepted connections is kept by who listens there
                 s.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 s.sock.bind(s.local)
+        if listens:
+            with contextlib.suppress(PermissionError):  # SO_LOCK_FILTER
+                _never_accept(s.sock)
         self._keep(Endpoint(s.protocol, s.local, listens), s.sock)
 
     def _keep(self, place: Endpoint, s: socket.socket) -> None:
@@ -140,6 +146,7 @@ class ReservedPorts:
             s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark if place.listens or not tcp else 0)  # before a packet can find it
             s.bind(place.address)
             if tcp and place.listens:
+                _never_accept(s)
                 s.listen(1)
         except OSError:
             s.close()
@@ -278,6 +285,15 @@ class ReservedPorts:
         self._all.clear()
         self.lock(())
         self._freed, self._in_use = [], set()
+
+
+def _never_accept(listener: socket.socket) -> None:
+    """Make a placeholder drop the SYNs that reach it, so that their clients repeat them.
+
+    The packet rules let a SYN pass if they find an earlier connection of the same endpoints in TIME_WAIT. The SYN ends that state.
+    """
+    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RET, 0, 0, 0))
+    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
 
 
 def _lock(address: str, port: int) -> socket.socket:

@@ -9,7 +9,7 @@ import select
 import socket
 import struct
 import termios
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from typing import NamedTuple
 
 from mig.kernel import libc, netlink, procfs
@@ -331,8 +331,20 @@ def destroy_leftovers(own: Iterable[Connection], ports: Container[int]) -> None:
     They are orphans of a killed copy, and TIME_WAIT sockets, which block a port for a minute for programs without ``SO_REUSEADDR``. The
     packet rules drop whatever they send (:mod:`mig.network.rules`).
     """
-    pid = os.getpid()
-    left = set(closing(pid)).intersection(own) | {o.connection for o in _orphans(pid, 1 << TIME_WAIT) if o.connection.local[1] in ports}
+    _destroy(set(closing(os.getpid())).intersection(own) | _in_time_wait(ports))
+
+
+def end_time_waits(ports: Container[int]) -> None:
+    """Destroy the TIME_WAIT sockets at these ports, as far as the kernel can. Takes some milliseconds."""
+    with contextlib.suppress(OSError):
+        _destroy(_in_time_wait(ports))
+
+
+def _in_time_wait(ports: Container[int]) -> set[Connection]:
+    return {o.connection for o in _orphans(os.getpid(), 1 << TIME_WAIT) if o.connection.local[1] in ports}
+
+
+def _destroy(left: Collection[Connection]) -> None:
     if not left:
         return
     link = netlink.Netlink(netlink.SOCK_DIAG)

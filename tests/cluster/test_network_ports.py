@@ -190,3 +190,21 @@ def test_it_hears_broadcasts_and_the_groups_that_it_joins(lab: Any, guest: Serva
         lab.wait_for(lambda: group not in lab.run("n1", "ip maddr").stdout, what="home has left")
     finally:
         lab.run("n1", f"ip route del {group} dev eth0")
+
+
+@pytest.mark.parametrize("since", ["before the move", pytest.param("after the move", marks=pytest.mark.thorough)])
+def test_a_client_reuses_the_port_of_a_connection_in_time_wait_at_home(guest: Servant, at_home: Servant, since: str) -> None:
+    """The server has closed first, as a web server does. The packet rules then find that socket instead of the port's placeholder."""
+    port, source = next(_ports), next(_ports)
+    at_home.do(f"def connect(): return socket.create_connection(('127.0.0.1', {port}), 60, ('127.0.0.1', {source}))")
+    guest.do(f"listener = socket.create_server(('', {port}))")
+    at_home.do("c = connect()")
+    guest.do("listener.accept()[0].close()")
+    assert at_home.ask("c.recv(1)") == b""
+    if since == "after the move":
+        guest.move("n2")
+    at_home.do("c.close()")
+    if since == "before the move":
+        guest.move("n2")
+    at_home.do("c = connect(); c.sendall(b'again')")
+    assert guest.ask("listener.accept()[0].recv(9)") == b"again"
