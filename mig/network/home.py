@@ -381,10 +381,16 @@ class HomeNetwork:
         """
         if self._wires is None:
             return
+        self._pause_before(epoch)
         if epoch in self._tunnels:
             self._wires.pause(self._tunnels[epoch], False)
         else:
             self._release_home()
+
+    def _pause_before(self, epoch: int) -> None:
+        """Stop the packets to the cell that the guest leaves for ``epoch``. It has asked for no hold if it had no socket at the freeze."""
+        if self._wires is not None and epoch != self._epoch and self._epoch in self._tunnels.keys() - self._connections.lingering:
+            self._wires.pause(self._tunnels[self._epoch], True)
 
     def _release_home(self) -> None:
         """Hand the guest's connections and their queued packets back to home's own network stack."""
@@ -400,6 +406,7 @@ class HomeNetwork:
             self._present, self._offered, self._lent = epoch, False, None
             self._ports.arrived(self._connections.own if home else None)
         if self._wires is not None:
+            self._pause_before(epoch)
             left, self._epoch = self._epoch, epoch if epoch in self._tunnels else 0
             if not self._epoch:
                 self._at_home()

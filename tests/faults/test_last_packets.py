@@ -103,3 +103,50 @@ def test_a_blocked_connect_returns_the_result_of_its_handshake(lab, before, afte
         lab.signal(HOME, guest.pid, signal.SIGCONT)
         assert guest.answer() == result
         assert result or guest.ask("c.recv(9)") == b"hello"
+
+
+ECHO = """
+import socket, threading
+listener = socket.create_server(('127.0.0.1', 0))
+def serve():
+    while c := listener.accept()[0]:
+        with c: c.sendall(c.recv(9))
+"""
+CLIENT = """
+import socket, threading, time
+def visit():
+    with socket.create_connection(address, timeout=60) as c:
+        return c.sendall(b'x') or c.recv(9)
+def work():
+    first.recv(1), first.close(), os.mkdir('closed')
+    while not os.path.exists('moved'): time.sleep(0.01)
+    try: answers.extend(visit() for _ in range(100))
+    except OSError as e: answers.append(repr(e))
+    os.mkdir('done')
+answers, first = [], socket.create_connection(address)
+threading.Thread(target=work).start()
+"""
+
+
+@pytest.mark.thorough
+def test_the_last_cell_gets_no_packets_if_the_guest_had_closed_its_sockets_by_the_freeze(lab, faults):
+    """That cell would reset the connections that the guest makes on its next host."""
+    lab.run(HOME, "rm -rf /tmp/last-cell; install -d -m 777 /tmp/last-cell", check=True)
+    files = lab.path(HOME, "/tmp/last-cell")
+    with servant(lab, cwd="/tmp/last-cell") as guest, servant(lab) as peer, ThreadPoolExecutor(1) as pool:
+        peer.do(ECHO)
+        guest.do(f"address = {peer.ask('listener.getsockname()')!r}\n{CLIENT}")
+        guest.move("n2")
+        faults.set("n2", "at_gate", "hang")
+        faults.set("n3", "after_go", "hang")  # the guest runs, and its last cell still exists
+        moved = pool.submit(lab.run, HOME, ["migrate", str(guest.pid), "n3"])
+        faults.wait("n2", "at_gate")
+        peer.do("listener.accept()[0].close(); threading.Thread(target=serve, daemon=True).start()")
+        lab.wait_for((files / "closed").exists)
+        faults.clear("n2", "at_gate")
+        faults.wait("n3", "after_go")
+        (files / "moved").touch()
+        lab.wait_for((files / "done").exists)
+        faults.clear("n3", "after_go")
+        assert moved.result().returncode in (0, 5)  # the answer may come late
+        assert guest.ask("answers") == [b"x"] * 100
