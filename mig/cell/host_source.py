@@ -36,7 +36,7 @@ from mig.messages import departure, home
 from mig.messages.file_server import Original
 from mig.messages.migration import HomesPart
 from mig.migration import comparisons, home_locks, mapped_locks, replaced_files, robust_locks
-from mig.migration.errors import Changed, late_connections, renamed_error
+from mig.migration.errors import Changed, Connected, late_connections, renamed_error
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, NOTICES, Destination
@@ -135,7 +135,7 @@ class HostSource(SourceBase):
                 if (why := self.unfit()) and not self.store:
                     raise MoveFailed(why, hint="try again")
                 if self.inet and not self.facts.connected:
-                    raise Changed("it connected to the network while the move was prepared", hint="try again")
+                    raise Connected
                 if self.inet:
                     await reach(Fault.BEFORE_PACKETS_HELD)
                     await self._hold_network()
@@ -369,6 +369,7 @@ class HostSource(SourceBase):
     async def _ask(self) -> None:
         await self.keeper.services.claim_datagrams()
         self.facts = now = await look(self.keeper)
+        now.connected |= self.expects_sockets and not self.store
         if now.reasons:
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be moved", reasons=now.reasons)
         if self.store and await self._held():

@@ -41,7 +41,7 @@ from mig.messages.message import read
 from mig.messages.migration import Failed, KeepersRequest
 from mig.messages.units import Unit
 from mig.messages.watch import Costs, Look, Looked
-from mig.migration.errors import Changed
+from mig.migration.errors import Changed, Connected
 from mig.migration.journal import ABORTED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -62,7 +62,7 @@ class Keeper(RunningKeeper):
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
         self._source: HostSource | None = None  # of the present move, or the last one
-        self._before = "running"
+        self._before, self._expects_sockets = "running", False
         self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
 
     # -- the home agent --------------------------------------------------------------------------------------------------------
@@ -324,12 +324,14 @@ class Keeper(RunningKeeper):
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
         self._prepare_dump(order)
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
+        source.expects_sockets = self._expects_sockets
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
         self._departure = runner.machine
         try:
             result = await runner.run(timeout, stretch=order.stretch)
         finally:
             self._moving = None
+        self._expects_sockets = isinstance(result.cause, Connected)
         self.committed = result.outcome is Outcome.ARRIVED
         await self.send_warnings()
         await self.relatives.flush()

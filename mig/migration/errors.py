@@ -14,6 +14,13 @@ class Changed(MoveFailed):
     """The process's resources changed in the middle of the move. Retrying the move helps."""
 
 
+class Connected(Changed):
+    """The process has a network socket at the freeze, and had none at its inspection. The retry prepares for one in any case."""
+
+    def __init__(self) -> None:
+        super().__init__("it connected to the network while the move was prepared", hint="try again")
+
+
 def renamed_error(names: Iterable[str]) -> Changed:
     """Return the error for open files that have lost their ``names`` during the move."""
     return Changed(f"{min(names)} was renamed or replaced at home in the middle of the move", hint="try again")

@@ -110,6 +110,8 @@ class SourceBase(Freezer):
         self._plain: dict[int, list[plain.Watch]] = {}
         """The epoll watches of the plain connections, which are moved without CRIU, by socket inode."""
         self._shim = False
+        self.expects_sockets = False
+        """Whether the last attempt has failed with :class:`mig.migration.errors.Connected`."""
         self.lent = False
         """Whether home's side of the guest's network has taken over the sockets in ``inet``."""
         self.rests: list[tuple[inet.Inet, socket_state.Rest]] = []

@@ -150,3 +150,23 @@ def test_the_last_cell_gets_no_packets_if_the_guest_had_closed_its_sockets_by_th
         faults.clear("n3", "after_go")
         assert moved.result().returncode in (0, 5)  # the answer may come late
         assert guest.ask("answers") == [b"x"] * 100
+
+
+SOCKET_AT_EACH_FREEZE = """
+import socket, threading, time
+def wait_until_captured(wanted):
+    while ('mig-P' in open('/proc/self/cgroup').read()) != wanted: time.sleep(0.0005)
+def work():
+    while True:
+        wait_until_captured(True)
+        with socket.socket(): wait_until_captured(False)
+threading.Thread(target=work, daemon=True).start()
+"""
+
+
+@pytest.mark.thorough
+def test_a_client_moves_that_has_a_socket_at_each_freeze_and_at_no_inspection(lab):
+    with servant(lab) as guest:
+        guest.do(SOCKET_AT_EACH_FREEZE)
+        guest.move("n2")
+        assert guest.ask("threading.active_count()") == 2

@@ -41,7 +41,7 @@ from mig.kernel import libc, pidfd, procfs, reserve
 from mig.messages import cell_setup, departure, file_server, home, orders, split
 from mig.messages.children import ChildSignal
 from mig.migration import replaced_files
-from mig.migration.errors import Changed
+from mig.migration.errors import Changed, Connected
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error, describe
@@ -136,6 +136,7 @@ class MoveCoordinator:
         if order.wanted.kind != "remote" and not self._requests.is_checkpointed:
             raise BadInput(f"{g.name} is at home already; nothing was done")
         what = f"{g.name} could not be moved to {to.name}"
+        expects_sockets = False
         for attempt in range(TRIES):
             listener.expect(1, to.id, order.begin(g.new_move_id()))
             ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand))
@@ -143,6 +144,7 @@ class MoveCoordinator:
                 ours = dataclasses.replace(ours, inspection=g.inspection, on_restored=self._checkpoints.save_start)
             request = partial(self._requests.build, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, g.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
+            source.expects_sockets = expects_sockets
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self.on_doubt)
             result = await runner.run(order.wanted.timeout, stretch=order.wanted.stretch)
             g.set_facts(source.facts)
@@ -158,6 +160,7 @@ class MoveCoordinator:
                 raise MoveFailed(f"{g.name} ended while it was being moved to {to.name}; nothing runs there", reasons=why)
             if not isinstance(result.cause, (Changed, ProcessLookupError)) or attempt == TRIES - 1:
                 raise as_error(result, what, g.node.name)
+            expects_sockets |= isinstance(result.cause, Connected)
         await self._settle(source, order)
         times = result.times()
         log.info("moved to %s: %s", to.name, times)

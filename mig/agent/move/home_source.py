@@ -38,7 +38,7 @@ from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.messages.home import TUNNEL, Notice
 from mig.migration import home_locks, mapped_locks
-from mig.migration.errors import Changed
+from mig.migration.errors import Changed, Connected
 from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import DATAGRAMS, Destination
@@ -116,7 +116,7 @@ class HomeSource(SourceBase):
                 self._check_unchanged()
                 self.home.resources.externals.record_offsets()
                 if self.inet and not self.facts.connected:
-                    raise Changed("it connected to the network while the move was prepared")
+                    raise Connected
                 if self.inet:
                     await reach(Fault.BEFORE_PACKETS_HELD)
                     self.lent = True
@@ -230,6 +230,7 @@ class HomeSource(SourceBase):
                     raise
         if self.held is not None:
             facts.uses = NOTHING.text  # the program has not run CPUID yet
+        facts.connected |= self.expects_sockets
         self.facts = facts
         return facts
 
