@@ -272,9 +272,10 @@ class Freezer:
     def thaw(self, *, stays_frozen: bool = False) -> None:
         """Restart the system calls that CRIU interrupted, and resume the tree unless it ``stays_frozen``."""
         calls = self.calls
-        try:
+        with contextlib.suppress(OSError):  # a shortage must not prevent the thaw
             frozen = set(self.group.procs())
             calls = [c for c in calls if c.pid in frozen]  # one that has left the group is in another call by now
+        try:
             self.signals.give_back()
             while self.ignoring_trap:
                 signals.ignore_trap(self.ignoring_trap.pop())
