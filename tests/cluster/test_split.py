@@ -260,3 +260,23 @@ def test_a_part_under_no_new_privs_has_its_jobs_access_to_files(lab: Any) -> Non
         migrate(lab, pid := child(lab, s), "n3")
         s.do(f'ask({pid}, \'open("{name}", "x").close()\')')
     assert lab.run("n1", f"stat -c %u:%g {name}; rm {name}").stdout == "1000:1000\n"
+
+
+SHARED_LOG = """
+import threading, time
+log = os.open('/tmp/split-log', os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+def write_lines():
+    while True: os.write(log, b'line\\n'), time.sleep(0.001)
+"""
+
+
+@pytest.mark.thorough
+def test_a_child_is_split_off_while_it_writes_at_a_shared_offset(lab: Any) -> None:
+    """Home asks the keeper about its first write at that offset, and the freeze waits for that write."""
+    with parent(lab, SHARED_LOG) as s:
+        pid = child(lab, s, "threading.Thread(target=write_lines, daemon=True).start()")
+        r = lab.run("n1", ["migrate", str(pid), "n3"])
+        assert r.returncode == 0, r.stderr
+        assert s.ask(f"ask({pid}, 'threading.active_count()')") == 2
+        lab.signal("n1", pid, signal.SIGKILL)
+        assert s.ask(f"wait({pid})") == "status -9"

@@ -111,6 +111,7 @@ class MoveCoordinator:
                 self._resources.conflicts.notify(home.Notice(kind="error", text=loss, unreliable=True))
             if not g.life.epoch:
                 g.tree_lock.release()
+            order.is_finished = True  # a later split counts as a move too, but has no order here
             g.post(MoveAdvanced(Move.NONE))
         result |= {"pid": g.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
         if was_stored:

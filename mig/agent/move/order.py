@@ -39,13 +39,13 @@ class MoveOrder:
         self.mid, self.step = "", "ask"
         self.is_accepted = False
         """Whether the destination has reported that it resumes the copy."""
-        self.answered = False
+        self.answered = self.is_finished = False
         self._later: asyncio.TimerHandle | None = None
 
     @property
     def copy_may_run(self) -> bool:
         """Whether the copy is restored, so that it may be running before its keeper has reported that."""
-        return self.is_accepted or self.step in _RESTORED
+        return not self.is_finished and (self.is_accepted or self.step in _RESTORED)
 
     def begin(self, mid: str) -> str:
         """Record and return the id of an attempt at the move."""
