@@ -257,9 +257,10 @@ class HomeNetwork:
         return epoch in self._tunnels
 
     def join(self, epoch: int, tunnel: socket.socket | None) -> None:
-        """Connect the tunnel of the cell of ``epoch``, if it has one yet. Blocks briefly."""
+        """Connect the tunnel of the cell of ``epoch``, if it has one yet. Blocks briefly, and raises ``OSError``."""
         if tunnel is not None:
             with tunnel:
+                self.open()  # the guest may have closed its only socket before the freeze
                 if self._wires is not None:
                     self._tunnels[epoch] = self._wires.carry(tunnel)
 

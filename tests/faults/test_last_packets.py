@@ -170,3 +170,22 @@ def test_a_client_moves_that_has_a_socket_at_each_freeze_and_at_no_inspection(la
         guest.do(SOCKET_AT_EACH_FREEZE)
         guest.move("n2")
         assert guest.ask("threading.active_count()") == 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("meanwhile", ["first.close()", "pass"])
+def test_a_guest_has_its_network_if_it_made_its_first_socket_after_a_return_home(lab, faults, meanwhile):
+    """Its next cell opens a tunnel for that socket, and home has had no reason to set up its side."""
+    with servant(lab) as guest, servant(lab) as peer, ThreadPoolExecutor(1) as pool:
+        peer.do(ECHO + "threading.Thread(target=serve, daemon=True).start()")
+        guest.move("n2")
+        guest.move("home")
+        guest.do("import socket; first = socket.socket()")
+        faults.set("n2", "before_prepare", "hang")
+        moved = pool.submit(guest.move, "n2")
+        faults.wait("n2", "before_prepare")
+        guest.do(meanwhile)
+        faults.clear("n2", "before_prepare")
+        moved.result()
+        guest.do(f"c = socket.create_connection({peer.ask('listener.getsockname()')!r}, timeout=60); c.sendall(b'x')")
+        assert guest.ask("c.recv(9)") == b"x"

@@ -36,7 +36,6 @@ class NetworkLink:
         try:
             if not self.network.reaches(k.epoch):  # else our answer was late, and the keeper is asking again
                 await self._keepers.listener.wait_for(k.epoch, [home.TUNNEL])
-                self.network.open()
                 self.join(k.epoch)
                 if k.epoch == self._guest.life.epoch:
                     self.network.arrived(k.epoch, home=False)
