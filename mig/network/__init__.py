@@ -7,7 +7,8 @@ at which new connections wait during a move.
 
 Where to start:
 
-* ``home.py``: home's side through the life of a guest; ``rules.py``: which packets are the guest's; ``wiring.py``: queues and tunnels.
+* ``lent.py``: home's side during a stay, and ``home.py``: during a move.
+* ``rules.py``: which packets are the guest's; ``wiring.py``: queues and tunnels.
 * ``cell.py`` and ``cell_rules.py``: the cell's network namespace; ``interfaces.py`` and ``main_table.py``: what it shows of home's.
 * ``ports.py``, ``lease.py`` and ``guest_ports.py``: reserved and leased ports.
 * ``sockets.py``, ``plain.py`` and ``socket_state.py``: saving and restoring sockets beside CRIU.

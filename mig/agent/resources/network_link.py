@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class NetworkLink:
-    """Owns the guest's ``network`` at home, and connects it to each cell.  Implements :class:`mig.network.home.Owner`.
+    """Owns the guest's ``network`` at home, and connects it to each cell.  Implements :class:`mig.network.lent.Owner`.
 
     ``warn`` takes a warning to print when the guest exits, and whether it puts the guest's result in doubt.
     """
