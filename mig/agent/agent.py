@@ -325,7 +325,7 @@ class Agent:
                 self._notify(notice)
             case cell_network.Speaks():
                 g.tasks.spawn(self.network.connect_on_demand(k))
-            case cell_network.Bound(protocol=protocol, local=local, address=address):
+            case cell_network.Bound(protocol=protocol, local=local, address=address) if is_current:  # else the next keeper is asked
                 self.resources.network.answered(Question(protocol, local), address)
             case home.Stats() as stats:
                 g.update(**{name: value for name, value in vars(stats).items() if name != "stands"})

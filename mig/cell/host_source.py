@@ -119,7 +119,7 @@ class HostSource(SourceBase):
                 held = await self.keeper.ask_agent(hold, departure.Held)
                 self._refuse_split_databases(held.databases)
                 await self._look_up(held.misnamed)
-                await self.let_connect(ports)
+                await self.let_connect(sorted({*ports, *self.listening()}))  # also one that was reserved meanwhile
             case Step.FREEZE:
                 self.keeper.held = True
                 self.keeper.buffers.before_freeze(self.inet.values())

@@ -120,6 +120,7 @@ class HomeNetwork(LentNetwork):
         if self._wires is None:
             return
         self._pause_before(epoch)
+        self._is_resuming = self._is_leaving
         if epoch in self._tunnels:
             self._wires.pause(self._tunnels[epoch], False)
         else:
@@ -176,9 +177,11 @@ class HomeNetwork(LentNetwork):
         if self._wires is not None:
             self._ports.reserve([(protocol, address, port) for protocol, address, port in images.bound], images.addresses)
             self._cancel_opening()
+            self._cancel_refusals()
             self._gated = True
             self._wires.change(*self._connections.as_rules(self._wires.table, []), *self._wires.table.add("gate", self._kept.keys()))
             self._wires.guest.release(DROP)  # for a copy that is lost, which was further on than these images
+            self._first.release(self._wires, REPEAT)
             self._sync()
 
     def _at_home(self) -> None:
@@ -195,6 +198,7 @@ class HomeNetwork(LentNetwork):
     def _open_gate(self, verdict: int) -> None:
         assert self._wires is not None
         self._cancel_opening()
+        self._cancel_refusals()
         self._gated = self._is_returning = False
         self._wires.change(self._wires.table.empty("gate"))
         lost_datagrams.release(self._wires.wait, verdict, self._owner.result_in_doubt)

@@ -28,6 +28,8 @@ from mig.tasks import next_beat
 
 log = logging.getLogger(__name__)
 
+_REFUSAL_S = 1.0
+"""Seconds for which a move delays the first packets to a port that nobody has."""
 REVIEW_S, _SHARE = 0.2, 0.005
 """Seconds between checks of home's firewall and the other guests' leases, lengthened to stay within this share of a CPU."""
 
@@ -72,7 +74,7 @@ class LentNetwork:
         self._kept = self._ports.kept
         self.others = home_names.Poller(self._kept.own)
         self._connections = GuestConnections(self._ports)
-        self._first = FirstPackets(self._ports, self._connections, owner.ask_bound, owner.deliver, self._sync)
+        self._first = FirstPackets(self._ports, self._connections, self._ask_bound, owner.deliver, self._sync)
         self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
         """The leased, the reserved and the shared ports, as they are currently in the packet rules."""
         self._present = 0
@@ -81,6 +83,10 @@ class LentNetwork:
         """Whether the next cell may have an earlier version of the lease, and whether the guest's sockets may exist in two places."""
         self._is_returning = False
         """Whether the guest's ports have been released for its restore at home."""
+        self._is_resuming = False
+        """Whether the guest runs in its next cell, whose keeper has yet to report that."""
+        self._refusals: dict[Question, asyncio.TimerHandle] = {}
+        """The timers of the first packets for which the cell that the guest is leaving has no port."""
         self._reviewing: asyncio.TimerHandle | None = None
         self._tunnels: dict[int, int] = {}
         """The relay's connection number of each cell's tunnel, by epoch."""
@@ -262,6 +268,7 @@ class LentNetwork:
     def close(self) -> None:
         """Remove all rules, queues, tunnels and port reservations; idempotent."""
         self._cancel_opening()
+        self._cancel_refusals()
         for epoch in [*self._connections.lingering, *self._tunnels]:
             self.drop(epoch)
         sockets.close(self._its.values())
@@ -285,13 +292,38 @@ class LentNetwork:
 
     # -- ports that it has opened elsewhere ------------------------------------------------------------------------------------
 
+    @property
+    def _is_leaving(self) -> bool:
+        """Whether a move is in its last steps, and the next cell can send already."""
+        return self._gated and any(epoch > self._present for epoch in self._tunnels)
+
     def _asked(self) -> None:
         assert self._wires is not None
-        self._first.read(self._wires, self._in_rules[2], has_tunnel=self._epoch > 0, is_gated=self._gated)
+        self._first.read(self._wires, self._in_rules[2], has_tunnel=self._epoch > 0 or self._is_leaving, is_gated=self._gated)
+
+    def _ask_bound(self, question: Question) -> None:
+        if self._epoch:
+            self._owner.ask_bound(question)
+        else:
+            self.answered(question, "")
 
     def answered(self, question: Question, bound: str) -> None:
         """Handle the keeper's reply: the address at which the guest has ``bound`` the port, or "" to have home refuse the packets."""
-        if bound and self._is_returning:  # a reservation would be in CRIU's way
+        # A reservation would be in CRIU's way at home, and a dump loses a handshake that is under way.
+        if bound and (self._is_returning or (self._gated and question.protocol == "tcp")):
             log.info("the packets for %s port %d wait for the restore", question.protocol.upper(), question.local[1])
+        elif not bound and self._is_leaving:  # the next cell may have it, and its packets can overtake its keeper's report
+            if question not in self._refusals:
+                self._refusals[question] = asyncio.get_running_loop().call_later(_REFUSAL_S, self._refuse, question)
         elif self._wires is not None:
             self._first.answered(self._wires, question, bound if self._epoch else "")
+
+    def _refuse(self, question: Question) -> None:
+        del self._refusals[question]
+        if self._wires is not None and not self._is_resuming:
+            self._first.answered(self._wires, question, "")
+
+    def _cancel_refusals(self) -> None:
+        self._is_resuming = False
+        while self._refusals:
+            self._refusals.popitem()[1].cancel()

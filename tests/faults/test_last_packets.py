@@ -6,6 +6,7 @@ import errno
 import select
 import signal
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -189,3 +190,40 @@ def test_a_guest_has_its_network_if_it_made_its_first_socket_after_a_return_home
         moved.result()
         guest.do(f"c = socket.create_connection({peer.ask('listener.getsockname()')!r}, timeout=60); c.sendall(b'x')")
         assert guest.ask("c.recv(9)") == b"x"
+
+
+NEW_SERVER = """
+import socket, threading, time
+def work():
+    while not os.path.exists('now'): time.sleep(0.01)
+    with socket.create_server(('127.0.0.1', 0)) as s, socket.socket() as c:
+        c.setblocking(False), c.connect_ex(s.getsockname()), os.mkdir('sent')
+        select.select([], [c], [])
+        errors.append(c.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+        errors[0] or s.accept()
+errors, kept, thread = [], socket.socket(), threading.Thread(target=work)
+thread.start()
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("source", "node", "point"), [(HOME, "n3", "after_go"), ("n2", "n3", "after_go"), ("n2", "n2", "before_freeze")]
+)
+def test_a_port_that_is_opened_during_a_move_is_reached(lab, faults, source, node, point):
+    """Home asks a keeper about the first packet for it. The last cell lacks a port of the next, and would lose a handshake of its own."""
+    lab.run(HOME, "rm -rf /tmp/new-port; install -d -m 777 /tmp/new-port", check=True)
+    files = lab.path(HOME, "/tmp/new-port")
+    with servant(lab, cwd="/tmp/new-port") as guest, ThreadPoolExecutor(1) as pool:
+        guest.do(NEW_SERVER)
+        if source != HOME:
+            guest.move(source)
+        faults.set(node, point, "hang")
+        moved = pool.submit(lab.run, HOME, ["migrate", str(guest.pid), "n3"])
+        faults.wait(node, point)
+        (files / "now").touch()
+        lab.wait_for((files / "sent").exists)
+        time.sleep(1.5)  # for a wrong answer
+        faults.clear(node, point)
+        assert moved.result().returncode in (0, 5)  # the answer may come late
+        assert guest.ask("thread.join(), errors") == (None, [0])
