@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
@@ -13,10 +14,14 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.lifecycle import KeeperConnected, KeeperGone
 from mig.agent.listener import KeeperListener
-from mig.messages import home
+from mig.messages import departure, home
+from mig.messages.cell_queries import Answer
 from mig.messages.message import Message
 
 log = logging.getLogger(__name__)
+
+_AWAIT_ANSWERS = (departure.Hold.op, departure.Expire.op)
+"""The requests that wait for the guest's input or caches, and so for the keeper to follow a rename at home."""
 
 
 class Keepers:
@@ -91,13 +96,20 @@ class Keepers:
             self._guest.tasks.spawn(k.read_confirmations(connection))
 
     async def _read(self, k: KeeperLink) -> None:
+        """Dispatch a keeper's messages in order. Only its answers to our queries overtake a request that may be waiting for them."""
+        last: asyncio.Future[None] | None = None
         with contextlib.suppress(EOFError, OSError):
             while True:
                 m = await k.receive()
-                if self._links.get(k.epoch) is k:
+                if self._links.get(k.epoch) is not k:
+                    if k not in self._dismissed:
+                        break  # the link was dropped while this message was in flight
+                elif m.get("op") != Answer.op and ((last is not None and not last.done()) or m.get("op") in _AWAIT_ANSWERS):
+                    last = self._guest.tasks.spawn(self._dispatch_after(last, k, m))
+                else:
                     await self._dispatch(k, m)
-                elif k not in self._dismissed:
-                    break  # the link was dropped while this message was in flight
+        if last is not None:
+            await asyncio.wait([last])
         self._dismissed.discard(k)
         k.close()
         # An aborted move and its retry have the same epoch.  The end of the first one's link, which may be noticed late, means nothing.
@@ -105,6 +117,12 @@ class Keepers:
             del self._links[k.epoch]
             self._on_close(k)
             self._guest.post(KeeperGone(k.epoch))
+
+    async def _dispatch_after(self, earlier: asyncio.Future[None] | None, k: KeeperLink, m: wire.Map) -> None:
+        if earlier is not None and not earlier.done():
+            await asyncio.wait([earlier])
+        if self._links.get(k.epoch) is k:
+            await self._dispatch(k, m)
 
     async def _dispatch(self, k: KeeperLink, m: wire.Map) -> None:
         try:
