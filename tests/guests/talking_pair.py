@@ -382,20 +382,22 @@ def semaphore():
 
 
 def signals():
-    """The parent queues a real-time signal for each child in each round, and they count them."""
+    """The parent queues a real-time signal for each child in each round, and they count them. At most 8 rounds are in flight."""
     signal.pthread_sigmask(signal.SIG_BLOCK, wanted := [signal.SIGRTMIN, signal.SIGRTMIN + 1])
+    acknowledged, acknowledge = os.pipe()
 
     def count():
         n = 0
         while signal.sigwait(wanted) == signal.SIGRTMIN:
-            n += 1
+            n += os.write(acknowledge, b".")
         os._exit(n % 256)
 
-    pids, sent = (fork("a", count), fork("b", count)), 0
+    pids, sent = (fork("a", count, [acknowledged]), fork("b", count, [acknowledged])), 0
     for _ in rounds():
         sent += 1
         for pid in pids:
             os.kill(pid, signal.SIGRTMIN)
+            assert sent <= 8 or os.read(acknowledged, 1)
     for pid in pids:
         os.kill(pid, signal.SIGRTMIN + 1)
     assert [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids] == [sent % 256] * 2
