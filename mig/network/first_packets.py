@@ -6,8 +6,9 @@ Datagrams for :mod:`mig.network.oversized` arrive in the same queue.
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from functools import partial
 
-from mig.network import oversized
+from mig.network import lost_datagrams, oversized
 from mig.network.guest_connections import GuestConnections
 from mig.network.guest_ports import GuestPorts
 from mig.network.ports import Local, Question, about
@@ -20,19 +21,20 @@ class FirstPackets:
     """The reader of one guest's queue ``ask``.
 
     ``ask`` sends a question to the keeper, and ``deliver`` a packet. ``sync`` updates the packet rules after a port was reserved.
+    ``doubt`` takes the message about datagrams that are lost.
     """
 
     def __init__(
         self, ports: GuestPorts, connections: GuestConnections, ask: Callable[[Question], None], deliver: Callable[[bytes], None],
-        sync: Callable[[], None],
+        sync: Callable[[], None], doubt: Callable[[str], None],
     ) -> None:  # fmt: skip
         self._ports, self._kept, self._connections, self._ask, self._sync = ports, ports.kept, connections, ask, sync
-        self._oversized = oversized.Collector(deliver)
+        self._oversized, self._doubt = oversized.Collector(deliver), doubt
         self._waiting: dict[Question, list[Packet]] = {}
 
     def read(self, wires: Wiring, shared: Container[int], *, has_tunnel: bool, is_gated: bool) -> None:
         """Judge the packets in the queue, or ask the keeper about them. ``shared`` has the UDP ports that the rules treat as shared."""
-        for packet in wires.ask.take():
+        for packet in self._take(wires):
             protocol, local, remote = about(packet)
             question = Question(protocol, local)
             if packet.leaves:
@@ -50,6 +52,13 @@ class FirstPackets:
                 self._waiting.setdefault(question, []).append(packet)
                 if len(self._waiting[question]) == 1:
                     self._ask(question)
+
+    def _take(self, wires: Wiring) -> list[Packet]:
+        """Return the new packets, and replace the datagrams that were dropped before their verdict. Those may be any program's."""
+        lost: list[Packet] = []
+        packets = wires.ask.take(partial(lost_datagrams.replace, lost))
+        lost_datagrams.report([p for p in lost if p.leaves or self._kept.gets(Question("udp", about(p)[1]))], self._doubt)
+        return packets
 
     def _reserve_source_port(self, wires: Wiring, protocol: str, local: Local, remote: Local) -> bool:
         """Reserve a source port that the guest chose itself; return whether it may use that port."""
@@ -86,3 +95,10 @@ class FirstPackets:
         waiting, self._waiting = self._waiting, {}
         for packet in (p for some in waiting.values() for p in some):
             wires.ask.judge(packet, verdict)
+
+    def close(self, wires: Wiring) -> None:
+        """Pass on what waits, because it may be another guest's. The rules must be gone, so that nothing follows."""
+        self.release(wires, ACCEPT)
+        for packet in self._take(wires):
+            wires.ask.judge(packet, DROP if packet.leaves else ACCEPT)
+        self._take(wires)

@@ -29,7 +29,7 @@ from mig.tasks import next_beat
 log = logging.getLogger(__name__)
 
 _REFUSAL_S = 1.0
-"""Seconds for which a move delays the SYNs to a port that nobody has."""
+"""Seconds for which a move delays the first packets to a port that nobody has."""
 REVIEW_S, _SHARE = 0.2, 0.005
 """Seconds between checks of home's firewall and the other guests' leases, lengthened to stay within this share of a CPU."""
 
@@ -74,7 +74,7 @@ class LentNetwork:
         self._kept = self._ports.kept
         self.others = home_names.Poller(self._kept.own)
         self._connections = GuestConnections(self._ports)
-        self._first = FirstPackets(self._ports, self._connections, self._ask_bound, owner.deliver, self._sync)
+        self._first = FirstPackets(self._ports, self._connections, self._ask_bound, owner.deliver, self._sync, owner.result_in_doubt)
         self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
         """The leased, the reserved and the shared ports, as they are currently in the packet rules."""
         self._present = 0
@@ -280,6 +280,9 @@ class LentNetwork:
             self._changes.close()
         if self._wires is not None:
             asyncio.get_running_loop().remove_reader(self._wires.ask.sock)
+            self._wires.table.close()
+            with contextlib.suppress(OSError):  # the rest must be closed too
+                self._first.close(self._wires)
             self._wires.close()
             self._wires = None
         self._drops.close()
@@ -312,9 +315,7 @@ class LentNetwork:
         # A reservation would be in CRIU's way at home, and a dump loses a handshake that is under way.
         if bound and (self._is_returning or (self._gated and question.protocol == "tcp")):
             log.info("the packets for %s port %d wait for the restore", question.protocol.upper(), question.local[1])
-        # The next cell may have the port, and its packets can overtake its keeper's report. A datagram waits only once that cell runs:
-        # it may be another guest's, and nobody would repeat it if the kernel emptied the queue.
-        elif not bound and self._is_leaving and (question.protocol == "tcp" or self._is_resuming):
+        elif not bound and self._is_leaving:  # the next cell may have it, and its packets can overtake its keeper's report
             if question not in self._refusals:
                 self._refusals[question] = asyncio.get_running_loop().call_later(_REFUSAL_S, self._refuse, question)
         elif self._wires is not None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from mig.kernel.netlink import ACK, NETFILTER, REQUEST, Netlink, attribute, attributes, number, packed
+from mig.kernel.netlink import ACK, ERROR, NETFILTER, REQUEST, Netlink, attribute, attributes, number, packed
 from mig.network import nft
 from mig.network.sockets import Memory
 
@@ -50,6 +50,7 @@ class Queue:
     def __init__(self, *, datagrams: bool = False) -> None:
         self._link = Netlink(NETFILTER)
         self.sock = self._link.sock
+        self._passed: dict[int, Packet] = {}  # since the last take()
         try:
             self.sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
             self.sock.setsockopt(_SOL_NETLINK, _NO_ENOBUFS, 1)
@@ -75,18 +76,26 @@ class Queue:
     def _set(self, queue: int, *fields: bytes) -> None:
         self._link.change([(_CONFIG, REQUEST | ACK, _body(queue, *fields))], "a queue for packets")
 
-    def take(self) -> list[Packet]:
-        """Return the packets that have been queued since the last call."""
-        out = []
+    def take(self, replace: Callable[[Packet], None] = lambda _: None) -> list[Packet]:
+        """Return the packets that have been queued since the last call.
+
+        ``replace`` is called with each that :meth:`judge` has let pass since then, but that the kernel had dropped; see :meth:`release`.
+        """
+        out, passed, self._passed = [], self._passed, {}
         with contextlib.suppress(BlockingIOError):
             while message := self.sock.recv(1 << 17):
-                if (packet := _parse(message)).data:
+                kind, sequence = struct.unpack_from("=4xH2xI", message)
+                if kind == ERROR and sequence in passed:
+                    replace(passed[sequence])
+                elif (packet := _parse(message)).data:
                     out.append(packet)
         return out
 
     def judge(self, packet: Packet, verdict: int) -> None:
         """Issue the verdict for one packet."""
         self._send_verdict(_VERDICT, self.number, verdict, packet.id)
+        if verdict != DROP:
+            self._passed[packet.id] = packet
 
     def release(self, verdict: int, replace: Callable[[Packet], None] = lambda _: None) -> None:
         """Issue one verdict for all queued packets. Nothing else may read the queue meanwhile.
@@ -131,7 +140,8 @@ class Queue:
                 yield count, queue_full + buffer_full, newest
 
     def _send_verdict(self, kind: int, queue: int, verdict: int, packet: int) -> None:
-        self.sock.sendall(packed([(kind, REQUEST, _body(queue, attribute(2, struct.pack(">II", verdict, packet))))]))
+        body = _body(queue, attribute(2, struct.pack(">II", verdict, packet)))
+        self.sock.sendall(packed([(kind, REQUEST, body)], first=packet))  # an error names the packet by this sequence number
 
     def close(self) -> None:
         """Close the queue, which drops the packets in it; idempotent."""

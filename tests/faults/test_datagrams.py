@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shlex
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,7 +13,10 @@ import pytest
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Faults
 from tests.support.faults.script_job import Script
-from tests.support.lab.helpers import migrate, servant
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.split import pid_on
+from tests.support.lab.stalls import row, stalled
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.thorough
 
@@ -181,3 +185,51 @@ def test_a_datagram_does_not_reserve_the_port_of_a_guest_that_is_coming_home(lab
         faults.clear(HOME, "before_criu")
         move.result()
         assert guest.ask("select.select(bound, [], [], 30)[0] and bound[1].recv(9)") == b"early"
+
+
+BINDS_LATER = f"""
+def bind_later():
+    global d
+    d = udp(int(kept.recv(9)))
+    d.settimeout({PATIENCE})
+(binder := threading.Thread(target=bind_later, daemon=True)).start()
+"""
+QUEUES = "/proc/1/net/netfilter/nfnetlink_queue"
+
+
+def send_to_a_new_port(lab: LabUnderTest, sender: Servant, guest: Servant, kept: int, port: int) -> None:
+    """Have a guest on n2, whose keeper is stalled, bind ``port``. Return when two datagrams for it wait at home for a keeper's answer."""
+    table = lab.path("n2", f"/proc/{pid_on(lab, 'n2', guest.pid)}/net/udp")
+    sender.do(f"s.sendto(b'{port}', ('127.0.0.1', {kept}))")
+    lab.wait_for(lambda: f":{port:04X} " in table.read_text(), "it has bound the port")
+    sender.do(f"for word in b'one', b'two': s.sendto(word, ('127.0.0.1', {port}))")
+    lab.wait_for(lambda: "2" in [line.split()[2] for line in lab.path(HOME, QUEUES).read_text().splitlines()], "they are queued")
+
+
+def test_first_datagrams_outlive_the_removal_of_a_chain(lab: LabUnderTest) -> None:
+    with servant(lab, 1000) as guest, servant(lab, 1000) as sender:
+        guest.do(UDP + "kept = udp(7711)" + BINDS_LATER)
+        sender.do(UDP + "s = udp(0)")
+        guest.move("n2")
+        with stalled(lab, "n2", row(lab, "n2", guest.pid)["helper"]):
+            send_to_a_new_port(lab, sender, guest, 7711, 7712)
+            lab.run(HOME, "nft 'add table ip other; add chain ip other in { type filter hook input priority 0; }'", check=True)
+            lab.run(HOME, "nft delete table ip other", check=True)
+        assert guest.ask("binder.join(), d.recv(9), d.recv(9)") == (None, b"one", b"two")
+        assert (guest.end(), told(lab, guest.pid)) == (0, [])
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_first_datagrams_outlive_another_guest(lab: LabUnderTest, order: int) -> None:
+    """Each guest's agent is asked in turn, so they wait in the queue of the one or of the other."""
+    with servant(lab, 1000) as guest, servant(lab, 1000) as other, servant(lab, 1000) as sender:
+        sender.do(UDP + "s = udp(0)")
+        for s, port in [(guest, 7713), (other, 7714)][::order]:
+            s.do(UDP + f"kept = udp({port})" + BINDS_LATER)
+            s.move("n2")
+        with stalled(lab, "n2", row(lab, "n2", guest.pid)["helper"]), stalled(lab, "n2", keeper := row(lab, "n2", other.pid)["helper"]):
+            send_to_a_new_port(lab, sender, guest, 7713, 7715)
+            queues = lab.path(HOME, QUEUES).read_text().count("\n")
+            lab.signal("n2", keeper, signal.SIGKILL)
+            lab.wait_for(lambda: lab.path(HOME, QUEUES).read_text().count("\n") <= queues // 2, "the other's queues are gone")
+        assert guest.ask("binder.join(), d.recv(9), d.recv(9)") == (None, b"one", b"two")
