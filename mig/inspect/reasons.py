@@ -54,7 +54,13 @@ def sentence(o: Obstacle, fds: list[int]) -> str:
 
 
 def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
-    """Yield every obstacle in the tree, one per process and descriptor."""
+    """Yield every obstacle in the tree, one per process and descriptor. If it has deputies, yield only those.
+
+    What a deputy shares with the tree is its agent's too, and would seem to be an obstacle of its own.
+    """
+    if deputies := [Obstacle("deputy", m) for m in scene.members if m.role == "deputy"]:
+        yield from deputies
+        return
     for m in scene.members:
         if m.pid == scene.asker:
             yield Obstacle("asker", m)
@@ -63,8 +69,6 @@ def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
         yield from about_process
         if any(o.kind in ("kernel-thread", "init") for o in about_process):
             return  # whatever hangs below it does not matter
-        if any(o.kind == "deputy" for o in about_process):
-            continue  # its descriptors are the guest's business
         yield from terminals.controlling(scene, m)
         yield from ipc.objects(scene, m)
         yield from files.of_process(scene, m)

@@ -80,6 +80,17 @@ def test_the_second_of_two_overlapping_moves_is_refused(lab: LabUnderTest, fault
 
 
 @pytest.mark.thorough
+def test_a_tree_with_a_deputy_is_refused_for_that_alone(lab: LabUnderTest) -> None:
+    with counting_tree(lab, "1 pipes") as tree:
+        for node in ("n2", "home"):
+            assert tree.migrate("b", node).result().returncode == 0
+            refusal = tree.migrate("root", "n3").result()
+            (reason,) = refusal.stderr.splitlines()[1:]
+            assert (refusal.returncode, f"is the deputy of a guest: move that guest (migrate {tree.pids['b']} NODE)" in reason) == (3, True)
+    nothing_left(lab)
+
+
+@pytest.mark.thorough
 def test_siblings_move_at_once_and_a_failed_move_blocks_nothing(lab: LabUnderTest, faults: Faults) -> None:
     with counting_tree(lab) as tree:
         faults.set(HOME, "before_commit", "fail")

@@ -51,9 +51,9 @@ KINDS = {
         "A process moves with all its descendants, and no command can wait for its own move.",
     ),
     "deputy": Kind(
-        "{who} is the deputy of a guest that runs on another node",
-        "bring that guest home first (migrate {pid} home); if its agent does not answer, see mosps and /run/mig/log",
-        "A deputy holds its guest's place at home. `migrate` with its own PID moves the guest; with its parent's tree it cannot move.",
+        "{who} is the deputy of a guest",
+        "move that guest (migrate {pid} NODE) and the other processes one by one, or wait until it has exited",
+        "A deputy holds its guest's place until that exits, also after a return home. It cannot move with its parent's tree.",
     ),
     "32-bit": Kind(
         "{who} is a 32-bit program",
@@ -113,7 +113,7 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     if m.tracer:
         yield Obstacle("traced", m, f"process {m.tracer}")
     if m.role:
-        yield Obstacle("deputy", m) if m.role == "deputy" else Obstacle("ours", m, m.role)
+        yield Obstacle("ours", m, m.role)
     if m.bits == 32:
         yield Obstacle("32-bit", m)
     if m.borrows_memory_of:
