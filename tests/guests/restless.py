@@ -5,19 +5,23 @@ its requests. Their PIDs are in the files ``pid`` and ``peer``. It uses nothing 
 step of a move takes.
 """
 
+import concurrent.futures
 import contextlib
 import fcntl
 import itertools
 import json
 import mmap
+import multiprocessing
 import os
 import random
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
+import tty
 
 TIMEOUT = 150
 _names = itertools.count()
@@ -77,6 +81,11 @@ def read(name):
 def append(name, text):
     with open(name, "a") as f:
         f.write(text)
+
+
+def increment(name):
+    with contextlib.closing(sqlite3.connect(name, isolation_level=None)) as db:
+        db.execute("update counts set n = n + 1")
 
 
 def write(name, text):
@@ -299,6 +308,78 @@ def killed_child():
         assert cat.wait(TIMEOUT) == -signal.SIGTERM
 
 
+def stops():
+    while (yield):
+        ask(f"os.kill({os.getpid()}, signal.SIGSTOP), time.sleep(0.02), os.kill({os.getpid()}, signal.SIGCONT)")
+
+
+def new_program():
+    """It executes itself anew, so this kind must be the only one."""
+    while token := (yield):
+        if token < "4":
+            os.execv(sys.executable, [sys.executable, "-S", __file__, "child", token, sys.argv[3]])
+
+
+def orphan():
+    """Its parent exits at once, and it echoes a pipe."""
+    there, back = os.pipe(), os.pipe()
+    subprocess.run(["sh", "-c", "exec 3<&0; cat <&3 &"], stdin=there[0], stdout=back[1], check=True)
+    os.close(there[0])
+    os.close(back[1])
+    while token := (yield):
+        os.write(there[1], token.encode())
+        assert os.read(back[0], 99) == token.encode()
+    os.close(there[1])
+    assert not os.read(back[0], 99)
+    os.close(back[0])
+
+
+def threads():
+    with concurrent.futures.ThreadPoolExecutor(3) as pool:
+        while token := (yield):
+            assert list(pool.map(lambda c: time.sleep(0.002) or c, token)) == list(token)
+
+
+def terminal():
+    master, slave = os.openpty()
+    tty.setraw(slave)
+    os.write(master, last := b"-")
+    while token := (yield):
+        assert os.read(slave, 99) == last
+        os.write(master, last := token.encode())
+    os.close(master)
+    os.close(slave)
+
+
+def timer():
+    signal.setitimer(signal.ITIMER_REAL, 0.02)
+    while (yield):
+        assert signal.sigtimedwait([signal.SIGALRM], TIMEOUT) is not None
+        signal.setitimer(signal.ITIMER_REAL, 0.02)
+    assert signal.sigtimedwait([signal.SIGALRM], TIMEOUT) is not None
+
+
+def semaphore():
+    lock = multiprocessing.get_context("fork").Semaphore(0)
+    for count in itertools.count():
+        assert lock.get_value() == count
+        if not (yield):
+            return
+        lock.release()
+
+
+def database():
+    """Both count in it."""
+    with contextlib.closing(sqlite3.connect(name := f"database-{next(_names)}", isolation_level=None)) as db:
+        db.execute("create table counts as select 0 n")
+        for count in itertools.count(2, 2):
+            if not (yield):
+                return
+            db.execute("update counts set n = n + 1")
+            ask(f"increment({name!r})")
+            assert db.execute("select n from counts").fetchall() == [(count,)]
+
+
 def signals():
     while (yield):
         ask(f"os.kill({os.getpid()}, signal.SIGRTMIN)")
@@ -308,14 +389,14 @@ def signals():
 
 OF_TWO_GUESTS = (
     tcp_client, udp_client, tcp_server, udp_server, accepted, upload, own_connection, flock, record_lock, open_file, log, deleted_file,
-    mapping, shared_memory, directory, own_fifo,
+    mapping, shared_memory, directory, own_fifo, database,
 )  # fmt: skip
 """The kinds that also work if the peer is away from home."""
-KINDS = (*OF_TWO_GUESTS, unix_client, killed_child, signals)
+KINDS = (*OF_TWO_GUESTS, unix_client, killed_child, signals, stops, new_program, orphan, threads, terminal, timer, semaphore)
 
 
 def child(rng, kinds):
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN, signal.SIGALRM])
     ask(f"open('pid.new', 'w').write('{os.getpid()}'), os.rename('pid.new', 'pid')")
     while not os.path.exists("begin"):
         time.sleep(0.01)
