@@ -5,6 +5,7 @@ Datagrams for :mod:`mig.network.oversized` arrive in the same queue.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Container
 from functools import partial
 
@@ -15,6 +16,8 @@ from mig.network.ports import Local, Question, about
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet
 from mig.network.rules import Connection
 from mig.network.wiring import Wiring
+
+log = logging.getLogger(__name__)
 
 
 class FirstPackets:
@@ -57,7 +60,9 @@ class FirstPackets:
         """Return the new packets, and replace the datagrams that were dropped before their verdict. Those may be any program's."""
         lost: list[Packet] = []
         packets = wires.ask.take(partial(lost_datagrams.replace, lost))
-        lost_datagrams.report([p for p in lost if p.leaves or self._kept.gets(Question("udp", about(p)[1]))], self._doubt)
+        own = [p for p in lost if p.leaves or self._kept.gets(Question("udp", about(p)[1]))]
+        lost_datagrams.report(own, self._doubt)
+        lost_datagrams.report([p for p in lost if p not in own], partial(log.warning, "not known to be this guest's: %s"))
         return packets
 
     def _reserve_source_port(self, wires: Wiring, protocol: str, local: Local, remote: Local) -> bool:

@@ -52,7 +52,7 @@ KINDS = {
     ),
     "deputy": Kind(
         "{who} is the deputy of a guest",
-        "move that guest (migrate {pid} NODE) and the other processes one by one, or wait until it has exited",
+        "move that guest (migrate {pid} NODE) and its siblings one by one, or wait until it has exited",
         "A deputy holds its guest's place until that exits, also after a return home. It cannot move with its parent's tree.",
     ),
     "32-bit": Kind(
