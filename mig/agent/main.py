@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from mig import eventloop, faults, logs, paths, process_names, spawn, timeouts
 from mig.errors import MigError
-from mig.kernel import oom, priority
+from mig.kernel import oom, priority, tracepoints
 from mig.kernel.cgroup import leave_unit
 from mig.migration import starter
 from mig.migration.journal import LOST_STATUS
@@ -70,8 +70,9 @@ def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
         files, listener, host = parked
         links.connect_ahead(host.id, host.addr, host.port, dead_after=timeouts.SILENCE(host.patience))
         control, listening = files.control.fileno(), listener.sock.fileno()
+        kept = {*links.descriptors(), *registry.steering_fds, *tracepoints.descriptors()}
         given = standby.wait(
-            given[KEY], fds={control, listening, *links.descriptors(), *registry.steering_fds}, until=(control, relay),
+            given[KEY], fds={control, listening, *kept}, until=(control, relay),
             children=(files.proc.pid, relay_control.pid()), threads=("verdicts", registry.STEERING_THREAD),
             serve={listening: listener.accept},
         )  # fmt: skip

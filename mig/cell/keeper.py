@@ -150,6 +150,8 @@ class Keeper(RunningKeeper):
             case children.Rescan(pid=pid, serial=serial):
                 self.children.repeat(pid)
                 self._acknowledge(serial, pid)
+                if pid not in self.children.covered:
+                    self._tasks.spawn(self.children.report({pid}))
             case children.Pids() as pid_range:
                 if pid_range.first:
                     self.tracers.add_own(offered := PidRange(pid_range.first, pid_range.last))

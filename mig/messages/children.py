@@ -125,7 +125,7 @@ class Covered(Message, op="covered", by="the agent"):
 
 @record(frozen=True, kw_only=True)
 class Rescan(Message, op="rescan", by="the agent"):
-    """Scan again, and report process ``pid`` even if it has not changed."""
+    """Scan again, and report process ``pid`` even if it has not changed. One that has no deputy is reported at once, however young."""
 
     pid: int
     serial: int | None = None

@@ -60,3 +60,44 @@ def test_a_later_signal_causes_no_warning(lab: Any) -> None:
         user.do(f"os.kill({pid}, signal.SIGTERM)")
         s.do(f"wait({pid})")
         assert s.end() == 0 and s.last_words() == ""
+
+
+PROBER = """
+def probe(fd):
+    while len(data := os.pread(fd, 4, 0)) < 4:
+        pass
+    os.ftruncate(fd, 0)
+    return pid if ctypes.CDLL(None).kill(pid := int.from_bytes(data), 0) else 0
+"""
+
+
+@pytest.mark.parametrize("route", [["n2"], ["n2", "home"]], ids=["on a host", "at home"])
+def test_a_probe_that_misses_a_young_child_causes_a_warning(lab: Any, route: list[str]) -> None:
+    """No barrier recognizes a binary PID."""
+    with servant(lab) as s, servant(lab) as user:
+        name = f"/tmp/binary-{s.pid}"
+        user.do(f"{PROBER}fd = os.open({name!r}, os.O_RDWR | os.O_CREAT)")
+        s.do((GUESTS / "splittable.py").read_text())
+        for node in route:
+            s.move(node)
+        s.do(f"fd = os.open({name!r}, os.O_RDWR); os.unlink({name!r})")
+
+        def missed_child() -> int:
+            user.begin("probe(fd)")
+            s.do("os.pwrite(fd, start().to_bytes(4), 0)")
+            return user.answer()
+
+        told = f"a program at home was told that its process {lab.wait_for(missed_child)} does not exist"
+        lab.wait_for(lambda: any(told in e.get("error", "") for e in lab.events("n1", kind="error", pid=s.pid)))
+        s.do("for pid in CHILDREN: os.kill(pid, signal.SIGKILL); wait(pid)")
+        assert s.end() == 0 and told in s.last_words()
+
+
+def test_a_probe_of_an_exited_child_causes_none(lab: Any) -> None:
+    with servant(lab) as s, servant(lab) as user:
+        s.move("n2")
+        s.move("home")
+        for seconds in (0, 0.04, 0.06, 0.08, 0.1, 0.2):
+            s.do(f"(p := subprocess.Popen(['sleep', '{seconds}'])).wait(); ctypes.CDLL(None).kill(p.pid, 0)")
+            lab.wait_for(lambda: user.ask(f"ctypes.CDLL(None).kill({s.ask('p.pid')}, 0)"))
+        assert s.end() == 0 and s.last_words() == ""

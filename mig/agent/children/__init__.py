@@ -5,5 +5,6 @@ PID, parent, process group, session, name and arguments, which forwards the sign
 
 ``children.py`` is the way in. ``deputies.py`` makes the deputies match the latest scan, ``spawn.py`` creates one, ``originals.py`` covers
 the time until the originals of a first move are gone, and ``reservations.py`` holds the guest's PIDs (:mod:`mig.pids`).
-``group_monitor.py`` detects signals to the group of a sandboxed guest.
+``group_monitor.py`` detects signals to the group of a sandboxed guest. ``signal_gap.py`` and ``missed_children.py`` detect the calls at
+home that find no deputy.
 """

@@ -17,9 +17,10 @@ from mig import timeouts, wire
 from mig.agent.children import spawn
 from mig.agent.children.awaited import AwaitedDeputies
 from mig.agent.children.deputies import ChildDeputies
+from mig.agent.children.missed_children import MissedChildren
 from mig.agent.children.parent_death import ParentDeath
 from mig.agent.children.reservations import Reservations
-from mig.agent.children.signal_gap import SignalGap
+from mig.agent.children.signal_gap import GapWatch
 from mig.agent.children.signal_order import fatal_mask, have_reported
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.deputy_link import DeputyLink
@@ -85,8 +86,9 @@ class Children:
         self._reported: set[str] = set()
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
-        self._gap: SignalGap | None = None
-        deputy.before_replacing, deputy.warn = self.watch_signals, self.report_and_warn
+        self.gap = GapWatch(guest, self._deputies, lambda: bool(self._epoch), self.report_and_warn)
+        self._missed = MissedChildren(keepers, self._deputies, self._may_be_child, self.report_and_warn)
+        deputy.before_replacing, deputy.warn = self.gap.watch, self.report_and_warn
         self.parent_death = ParentDeath(guest, keepers, deputy, self.forward, self.report_and_warn)
         self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = self._has_missed_process = self._is_restarted = False
@@ -110,7 +112,7 @@ class Children:
 
     def _needs_pass(self, life: Life, deadline: float) -> bool:
         """Return whether :meth:`update` may have work that no event announces. ``life`` is the guest's state before the last pass."""
-        if self._queued or self._gap is not None or self._deputy.has_originals or life is not self._guest.life:
+        if self._queued or self.gap.is_watching or self._deputy.has_originals or life is not self._guest.life:
             return True
         covered = len(self._covered[1]) - (MONITOR in self._covered[1][:1])
         return time.monotonic() > deadline or covered != len(self._deputies.processes) or not self._deputies.are_settled()
@@ -124,7 +126,7 @@ class Children:
             await self._store()  # first: creating a deputy can take long
             if not self._deputy.has_originals:
                 await self._deputies.update()
-                self.check_signals()
+                self.gap.check()
                 await self._store()
                 self._guest.update(children=self._deputies.shown()[:_MOST_LISTED])
             elif self._deputy.link is not None:
@@ -141,34 +143,10 @@ class Children:
             if self._covered != before:
                 self._keepers.send(Covered(pids=self._covered[1]))
 
-    async def watch_signals(self, pids: Collection[int], since_ns: int | None = 0) -> None:
-        """Detect the signals that miss these children until they have their deputies; see :class:`SignalGap`."""
-        if pids and self._gap is None and not self._guest.life.is_over:
-            gap = await asyncio.to_thread(SignalGap, pids, since_ns)
-            self.unwatch_signals()
-            self._gap = gap
-
-    def begin_gap(self, since_ns: int) -> None:
-        """Note the monotonic time from which a part's former agent has not passed signals on. Only the first call counts."""
-        if self._gap is not None and self._gap.since_ns is None:
-            self._gap.since_ns = since_ns
-
-    def check_signals(self) -> None:
-        """Warn of the signals that may have missed a child, and stop watching each child that has its deputy or has exited."""
-        if (gap := self._gap) is None:
-            return
-        for warning in gap.warnings(self._deputies.created_ns, is_at_home=self._guest.row.where == self._guest.node.name):
-            self.report_and_warn(warning)
-        if self._epoch:
-            gap.groups = {pid: gap.groups[pid] for pid in gap.groups.keys() & self._deputies.missing()}
-            if not (gap.groups and self._deputies.has_work):
-                self.unwatch_signals()
-
-    def unwatch_signals(self) -> None:
-        """Undo :meth:`watch_signals`. Idempotent."""
-        if self._gap is not None:
-            self._gap.close()
-            self._gap = None
+    def _may_be_child(self, pid: int, sig: int) -> bool:
+        """Return whether a failed kill may have missed a child, other than as :attr:`gap` reports."""
+        known = self._deputies.processes if self._epoch else self._guest.facts.tree
+        return (self.reservations.has(pid) or pid in known) and not (sig and self.gap.covers(pid))
 
     def check_pids(self) -> None:
         """Report if processes at home have got PIDs from the guest's range."""
@@ -200,7 +178,8 @@ class Children:
     async def close(self) -> None:
         """End all child deputies; idempotent."""
         self._is_closed, self._deputies.processes = True, {}  # a pass that is under way creates no more
-        self.unwatch_signals()
+        self.gap.close()
+        self._missed.close()
         async with self._updating:
             await self._deputies.end_all()
 
@@ -222,10 +201,12 @@ class Children:
             case AskPids() as question:
                 self._scanning_epochs.add(k.epoch)
                 await k.send(await self.reservations.allocate(k.epoch, question))
+                self._guest.tasks.spawn(self._missed.start())
             case Processes() as scan:
                 if k.epoch == self._guest.life.epoch and not self._is_closed:
                     k.stops.note_scan(scan.serial)
                     self._on_scan(k.epoch, scan)
+                    self._missed.on_scan(k)
             case Probed(pids=pids, from_file=from_file):
                 self._on_probes(pids, from_file=bool(from_file))
             case children.Show(pids=named):

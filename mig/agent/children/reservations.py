@@ -81,6 +81,10 @@ class Reservations:
             self._on_failure(f"processes at home may get the PIDs of its children: cannot write {registry.CURSOR}: {e.strerror}")
         self._is_steering = True
 
+    def has(self, pid: int) -> bool:
+        """Return whether one of the guest's cells may allocate this PID."""
+        return any(r.has(pid) for r in self._ranges)
+
     def advance(self, epoch: int, first: int, highest: int) -> None:
         """Note that the cell of ``epoch`` allocates from the range at ``first``, and release the ranges that it has left behind."""
         self._highest[first] = highest

@@ -6,12 +6,15 @@ and not repeated, because the kernel has not checked its sender's permission.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from mig.agent.children.deputies import ChildDeputies
+from mig.agent.guest import HomeGuest
 from mig.kernel import clocks
 from mig.kernel.tracepoints import Recorder, Sample
 
@@ -80,3 +83,48 @@ class SignalGap:
         """Stop recording. Idempotent."""
         while self._recorders:
             self._recorders.pop().close()
+
+
+class GapWatch:
+    """The :class:`SignalGap` of one guest, while it has one. ``has_scan`` tells whether a keeper has reported its processes."""
+
+    def __init__(self, guest: HomeGuest, deputies: ChildDeputies, has_scan: Callable[[], bool], warn: Callable[[str], None]) -> None:
+        self._guest, self._deputies, self._has_scan, self._warn = guest, deputies, has_scan, warn
+        self._gap: SignalGap | None = None
+
+    @property
+    def is_watching(self) -> bool:
+        return self._gap is not None
+
+    def covers(self, pid: int) -> bool:
+        """Return whether the signals for this child are recorded."""
+        return self._gap is not None and pid in self._gap.groups
+
+    async def watch(self, pids: Collection[int], since_ns: int | None = 0) -> None:
+        """Detect the signals that miss these children until they have their deputies."""
+        if pids and self._gap is None and not self._guest.life.is_over:
+            gap = await asyncio.to_thread(SignalGap, pids, since_ns)
+            self.close()
+            self._gap = gap
+
+    def begin(self, since_ns: int) -> None:
+        """Note the monotonic time from which a part's former agent has not passed signals on. Only the first call counts."""
+        if self._gap is not None and self._gap.since_ns is None:
+            self._gap.since_ns = since_ns
+
+    def check(self) -> None:
+        """Warn of the signals that may have missed a child, and stop watching each child that has its deputy or has exited."""
+        if (gap := self._gap) is None:
+            return
+        for warning in gap.warnings(self._deputies.created_ns, is_at_home=self._guest.row.where == self._guest.node.name):
+            self._warn(warning)
+        if self._has_scan():
+            gap.groups = {pid: gap.groups[pid] for pid in gap.groups.keys() & self._deputies.missing()}
+            if not (gap.groups and self._deputies.has_work):
+                self.close()
+
+    def close(self) -> None:
+        """Undo :meth:`watch`. Idempotent."""
+        if self._gap is not None:
+            self._gap.close()
+            self._gap = None

@@ -262,7 +262,7 @@ class MoveCoordinator:
             self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
             request = self._requests.build(1, wanted.kind, wanted.hold_s)
             move = departure.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)
-            await self._children.watch_signals([pid for pid in g.facts.tree if pid != g.pid], None)
+            await self._children.gap.watch([pid for pid in g.facts.tree if pid != g.pid], None)
             answer = await self.parent.move(move, self._on_parent_report, partial(self._resources.expire_names, heard=True))
             if answer is None:  # the source is lost, so only the destination knows the outcome
                 with contextlib.suppress(TimeoutError):
@@ -270,9 +270,9 @@ class MoveCoordinator:
                 if not g.life.epoch:
                     raise MigError(f"{g.name} has ended with its guest on {offer.where}")
             elif not answer.ok:
-                self._children.unwatch_signals()
+                self._children.gap.close()
                 raise MigError.from_wire(answer.error)
-            self._children.begin_gap(time.monotonic_ns())  # an agent of an older version does not tell
+            self._children.gap.begin(time.monotonic_ns())  # an agent of an older version does not tell
             self._deputy.before_exit = lambda status, others: self.parent.tell(split.Ended(status=status, has_survivors=others))
             self._deputy.adopt(Deputy(g.pid, link.dup(), -1))
         g.tasks.spawn(self.parent.listen(self._children.signal_group))
@@ -286,7 +286,7 @@ class MoveCoordinator:
         if isinstance(m, ChildSignal):
             self._children.forward(m)
         elif isinstance(m, split.GivenAway):
-            self._children.begin_gap(m.since_ns)
+            self._children.gap.begin(m.since_ns)
         elif isinstance(m, departure.Doubt):
             self.on_doubt(m.error)
         elif self.order is not None:

@@ -74,7 +74,7 @@ class Terminator:
         await reserve.wait_for_descriptors(timeouts.OUTPUT())
         with g.reporting_errors():
             self._children.check_pids()
-            self._children.check_signals()
+            self._children.gap.check()
             losses.report(*externals.check_offsets())
         for loss in self._resources.losses():
             self._report.warn(loss, unreliable=True)
