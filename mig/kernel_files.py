@@ -26,6 +26,14 @@ MEMORY = "mem"
 _WRITES = os.O_WRONLY | os.O_RDWR
 
 
+def is_memory(path: str) -> bool:
+    """Return whether ``path`` is some process's :data:`MEMORY`.
+
+    Access through it does not wait for a page fault that userfaultfd would resolve. It fails with EIO, which Julia ignores.
+    """
+    return path.startswith("/proc/") and path.endswith(f"/{MEMORY}")
+
+
 def can_reopen(path: str, flags: int, pids: Collection[int]) -> bool:
     """Return whether the /proc file ``path``, opened with ``flags`` by the tree of ``pids``, can be reopened on any node."""
     first, _, rest = path.removeprefix("/proc/").partition("/")

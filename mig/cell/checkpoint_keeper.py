@@ -152,7 +152,7 @@ class RestartSource(StoredSource):
 
 def _allows_post_copy(img: str) -> bool:
     """Return whether the guest in these images can be restored by post-copy. See :func:`mig.memory.modes.choose`."""
-    return not native.problem() and all(lock.flag & images.FL_FLOCK for lock in images.locks(img))
+    return not native.problem() and not images.has_memory_file(img) and all(lock.flag & images.FL_FLOCK for lock in images.locks(img))
 
 
 def _link(file: Path, name: Path) -> None:

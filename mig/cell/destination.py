@@ -15,7 +15,7 @@ import socket
 import time
 from functools import partial
 
-from mig import paths, wire
+from mig import eventloop, paths, wire
 from mig.cell import agent_link, wall_clock
 from mig.cell.guest import Guest
 from mig.cell.lease import Lease
@@ -92,6 +92,8 @@ class DestinationKeeper(PreparingKeeper):
             self.notices += [home.Notice(kind="network", text=r.warning, prints=True) for r in rests if r.warning]
         if not head.keeps_datagrams and start is None and self.facts.connected and sockets.has_udp(self.guest.pids()):
             self.network.warn(drops.OLDER_NODE)
+        if self.memory.must_install and not self.memory.expects_fill:
+            await self._fill_unasked()
         if head.lacking and self.settings.has_futexes:
             await asyncio.to_thread(self.settings.fault_in_futexes, self.guest.pids())
         self.notices += await wall_clock.catch_up(head.realtime, self.node.name)
@@ -187,6 +189,7 @@ class DestinationKeeper(PreparingKeeper):
         self.settings = Settings.from_wire(head.settings)
         if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
             images.no_huge_pages(self.work / "img")
+            self.memory.must_install = images.has_memory_file(img)
         large_areas.adjust(img)
         locks = await self._home_locks()
         alternatives = self.proxies.settle(rest, await self._busy_outputs())
@@ -291,6 +294,16 @@ class DestinationKeeper(PreparingKeeper):
         if await self.memory.fill(word):
             await self._send(Filled())
         return await word
+
+    async def _fill_unasked(self) -> None:
+        """Fetch all memory within the restore, for a source that is older or has chosen its mode before the guest needed that."""
+        given_up = asyncio.ensure_future(eventloop.readable(self.conn.fileno()))
+        try:
+            if not await self.memory.fill(given_up):
+                raise wire.WireError("the move has ended while its memory was being fetched")
+        finally:
+            given_up.cancel()
+            await asyncio.wait([given_up])
 
     async def _validate_images(self) -> None:
         """Validate the images against the admitted request before CRIU reads them. Raises :class:`MigError` on a mismatch."""

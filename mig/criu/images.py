@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
+from mig import kernel_files
 from mig.criu import fired_watches, layout, timers
 from mig.kernel.procfs import read
 from mig.kernel.ptrace import STOP_SIGNALS
@@ -381,6 +382,12 @@ def list_files(img_dir: str | os.PathLike[str]) -> list[ImageFile]:
     """Return the regular files and directories that are open in the images."""
     _, entries = read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)
     return [ImageFile(e.id, name_of(e.reg.name), e.reg.flags, e.reg.pos, e.reg.size) for e in entries if e.HasField("reg")]
+
+
+def has_memory_file(img_dir: str | os.PathLike[str]) -> bool:
+    """Return whether a process in the images has ``/proc/PID/mem`` open."""
+    may_have = f"/{kernel_files.MEMORY}".encode() in read(f"{img_dir}/files.img")  # parsing would lengthen the pause
+    return may_have and any(kernel_files.is_memory(f.name) for f in list_files(img_dir))
 
 
 def forget_sizes(img_dir: str | os.PathLike[str]) -> None:

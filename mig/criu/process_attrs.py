@@ -42,6 +42,8 @@ _NONE = "0 kB"
 _KEYS = "memory protection key"
 _PI_FUTEXES = {6: 1, 7: 1, 8: 1, 11: 2, 12: 2, 13: 1}
 """How many futexes FUTEX_LOCK_PI, UNLOCK_PI, TRYLOCK_PI, WAIT_REQUEUE_PI, CMP_REQUEUE_PI and LOCK_PI2 take."""
+_EXIT_CALLS = (28, 60)
+"""madvise and exit, with which glibc ends a thread."""
 _LATER = 0
 """A pseudo TID for the attributes of threads that are created later, and of the whole job."""
 
@@ -56,7 +58,7 @@ class Setting(Mapped):
     io: int = 0  # as ioprio_get(2) tells it
     slack: int = SLACK  # ns
     slice: int = 0  # ns of the scheduler's; 0: the ordinary one
-    futexes: list[int] = field(default_factory=list)  # addresses of its robust mutexes, and of the priority-inheriting call that it is in
+    futexes: list[int] = field(default_factory=list)  # addresses for :meth:`Settings.fault_in_futexes`
     cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
     fewest_cpus: int = 0  # of the whole job: the smallest CPU count among its nodes so far; 0: an older version does not tell
     cpu_ms: list[int] = field(default_factory=list)  # of the whole job: PID and CPU time on all nodes, for each process; empty: unknown
@@ -177,10 +179,10 @@ class Settings:
         return any(s.futexes for s in self.came or [])
 
     def fault_in_futexes(self, pids: Iterable[int]) -> None:
-        """Fetch the pages of the priority-inheriting futexes that the threads wait for, and of the robust mutexes that they hold.
+        """Fetch the pages of the threads' priority-inheriting futexes, robust mutexes and clear_child_tid.
 
         Those calls do not wait for a missing page. They fail with ``EFAULT``, and glibc then takes the mutex as locked. Nor does a thread's
-        exit, which leaves the mutex locked. Blocks, and raises ``OSError``.
+        exit, which then leaves its mutexes locked and blocks ``pthread_join`` for ever. Blocks, and raises ``OSError``.
         """
         for s, pid, _ in self._here(pids):
             for address in s.futexes:
@@ -292,12 +294,19 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
 
 
 def add_futexes(settings: list[Setting], cores: Mapping[int, Any]) -> None:
-    """Add the priority-inheriting futex call with which each thread in ``cores`` resumes to ``settings``, creating entries as needed."""
-    calls = ((tid, regs) for tid, core in cores.items() if (regs := core.thread_info.gpregs).ax == NR_FUTEX)
-    futexes = {tid: [regs.di, regs.r8][:count] for tid, regs in calls if (count := _PI_FUTEXES.get(regs.si & FUTEX_CMD_MASK))}
+    """Add the futexes that the kernel may access for a thread in ``cores`` before it touches them. Creates entries as needed."""
+    futexes = {tid: found for tid, core in cores.items() if (found := _next_futexes(core))}
     settings += [Setting(tid) for tid in futexes.keys() - {s.tid for s in settings}]
     for s in settings:
         s.futexes += futexes.get(s.tid, [])
+
+
+def _next_futexes(core: Any) -> list[int]:
+    regs = core.thread_info.gpregs
+    if regs.ax == NR_FUTEX:
+        return [regs.di, regs.r8][: _PI_FUTEXES.get(regs.si & FUTEX_CMD_MASK, 0)]
+    may_exit = not core.HasField("tc") and (regs.ax != regs.orig_ax or regs.ax in _EXIT_CALLS)  # else it resumes in a blocked call
+    return [core.thread_info.clear_tid_addr] if may_exit and core.thread_info.clear_tid_addr else []
 
 
 def add_timers(settings: Iterable[Setting], deadlines: Mapping[int, list[int]]) -> None:

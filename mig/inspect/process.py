@@ -126,7 +126,7 @@ def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: 
             "disk": s.st_blocks * 512,
             "tty_index": int(d.extra.get("tty-index", ["-1"])[0]),
             "filesystem": kind,
-            "own_memory": d.target.startswith("/proc/") and d.target.endswith(f"/{kernel_files.MEMORY}") and _shows_its_memory(pid, d.fd),
+            "own_memory": kernel_files.is_memory(d.target) and _shows_its_memory(pid, d.fd),
             "lease": any(" LEASE " in line for line in d.extra.get("lock", [])),
             "locked": locked,
             "terminal": _terminal(pid, d.fd) if stat.S_ISCHR(s.st_mode) and is_terminal(s.st_rdev) else 0,

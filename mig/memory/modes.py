@@ -20,6 +20,7 @@ MODES = ("auto", "pre-copy", "pre-copy-only", "post-copy", "full")
 LEAVING = "leaving"
 """The mode requested when the node may shut down after its guests leave, so that no memory may stay behind. Users cannot name it."""
 _GOES_DOWN = "its node may go down, so all memory must move at once"
+MEMORY_FILE = "it uses /proc/self/mem, which cannot wait for a missing page"
 WORTH_HIDING = 3 << 20
 """The least memory, in bytes, that is worth hiding from the dump. Below it, hiding costs more than dumping."""
 FOR_EACH = 64 << 10
@@ -38,6 +39,7 @@ class Situation(NamedTuple):
     * ``lazy``: this node has userfaultfd and CRIU's lazy restore.
     * ``no_shim``: why memory cannot be hidden from CRIU, or pages cannot be sent.
     * ``connected``: the process has network sockets.
+    * ``memory_file``: a process has ``/proc/PID/mem`` open (:func:`mig.kernel_files.is_memory`).
 
     This is no dataclass because ``migrate`` imports this module, and would take a quarter longer to start.
     """
@@ -48,6 +50,7 @@ class Situation(NamedTuple):
     no_shim: str = ""
     connected: bool = False
     processes: int = 1
+    memory_file: bool = False
 
 
 def choose(wanted: str, s: Situation) -> tuple[Mode, str]:
@@ -62,6 +65,8 @@ def choose(wanted: str, s: Situation) -> tuple[Mode, str]:
         return "full", "it holds record locks, which CRIU does not restore beside lazy pages"
     if wanted in ("auto", LEAVING) and s.hideable < WORTH_HIDING + FOR_EACH * (s.processes - 1):
         return "full", f"only {s.hideable >> 20} MiB of its memory can be left out of the dump"
+    if s.memory_file and wanted != "pre-copy-only":
+        return "full" if s.hideable < WORTH_PRECOPY else "pre-copy-only", MEMORY_FILE
     if wanted == "post-copy":
         return "post-copy", ""
     if wanted in ("pre-copy-only", LEAVING):

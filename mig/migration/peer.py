@@ -53,11 +53,13 @@ MAX_FILES = 200_000
 _CONNECTIONS = 32
 """Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
-RESTORES = 9
+RESTORES = 10
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
 
 Versions that advertise no level are below all of these.
 """
+MEMORY_FILES = 10
+"""The lowest :data:`RESTORES` level that installs all pages before it resumes a process that has ``/proc/PID/mem`` open."""
 TWO_WAY_PIPES = 9
 """The lowest :data:`RESTORES` level with :mod:`mig.criu.two_way_pipes`."""
 CHILDREN = 8

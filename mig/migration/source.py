@@ -12,9 +12,10 @@ import logging
 import os
 import shutil
 import time
+from collections.abc import Iterable
 from typing import Any
 
-from mig import native, progress
+from mig import kernel_files, native, progress
 from mig.criu import build_ids, features, hide_memory, io_uring, layout, vdso
 from mig.criu.dumper import Dumper
 from mig.criu.semaphores import NOT_SAVED
@@ -26,7 +27,7 @@ from mig.inspect import backlog, faulted, shm
 from mig.kernel import as_owner, priority, procfs, uring
 from mig.kernel.cgroup import Cgroup
 from mig.memory import injection_notes
-from mig.memory.modes import LEAVING, Situation, choose
+from mig.memory.modes import LEAVING, MEMORY_FILE, Situation, choose
 from mig.memory.source.carrier import FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.migration import SourcesPart
@@ -36,7 +37,7 @@ from mig.migration.errors import Changed, renamed_error
 from mig.migration.holder_check import HolderCheck
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import Destination
+from mig.migration.peer import MEMORY_FILES, Destination
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.network import sockets as inet
 from mig.tasks import all_of
@@ -67,7 +68,7 @@ class SourceBase(DumpStep):
         """Whether home's side of the guest's network has taken over the sockets in ``inet``."""
         self.unconfirmed: list[str] | None = None
         """See :class:`mig.messages.migration.Go`."""
-        self._copy_accepted = False
+        self._copy_accepted = self._has_memory_file = False
         self.rounds = 0
         self.cpu_before = 0.0
         """CPU seconds that this process and its helpers had used before the move."""
@@ -77,10 +78,11 @@ class SourceBase(DumpStep):
         """Choose how memory is transferred. ``members`` returns the processes whose memory :class:`LazyMemory` may hide from CRIU."""
         able = await asyncio.to_thread(features.probe)
         hideable, self.sealed = await asyncio.to_thread(hide_memory.survey, pids := members())
+        self._has_memory_file = not self.lazy.runs_on and await asyncio.to_thread(_has_memory_file, pids)
         situation = Situation(
             hideable=hideable, record_locks=record_locks,
             lazy=able.lazy_pages and able.uffd, no_shim=await asyncio.to_thread(layout.shim_problem) or native.problem(),
-            connected=self.facts.connected, processes=len(pids),
+            connected=self.facts.connected, processes=len(pids), memory_file=self._has_memory_file,
         )  # fmt: skip
         mode, why = choose(self.wanted[0], situation)
         self.carrier = FullDump(why) if mode == "full" else self.lazy(node, members, mode=mode, why=why, limit_bps=self.wanted[1])
@@ -115,7 +117,8 @@ class SourceBase(DumpStep):
                 await self._refuse_shm_users()
             self._renumbered = self.minds_device and self.dest.device != self.facts.device
             await self._wait_for_device_users()
-            if self.carrier.mode != "full" and (why := answer.no_pager):
+            is_older = self._has_memory_file and self.dest.restores < MEMORY_FILES
+            if self.carrier.mode != "full" and (why := answer.no_pager or f"an older version runs there, and {MEMORY_FILE}" * is_older):
                 await self.carrier.close()
                 self.carrier = FullDump(f"{self.dest.node.name}: {why}")
         except BaseException:
@@ -308,3 +311,7 @@ class SourceBase(DumpStep):
         if self.work is not None:
             work, self.work = str(self.work), None
             await asyncio.get_running_loop().run_in_executor(None, lambda: shutil.rmtree(work, ignore_errors=True))
+
+
+def _has_memory_file(pids: Iterable[int]) -> bool:
+    return any(kernel_files.is_memory(name) for its in procfs.targets(pids).values() for name in its.values())

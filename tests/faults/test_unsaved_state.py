@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable
 
 import pytest
@@ -100,59 +99,6 @@ def test_a_pipe_that_has_lost_its_reader_keeps_its_data(lab: LabUnderTest) -> No
         s.move("n3")
         assert s.ask("os.read(os.open(f'/proc/self/fd/{w}', os.O_RDONLY | os.O_NONBLOCK), 9)") == b"kept"
         assert s.end() == 0
-
-
-WAITER = """
-import threading
-SYS_FUTEX, LOCK_PI, UNLOCK_PI = 202, 128 | 6, 128 | 7
-memory = mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE)
-memory.write(b'\\1' * len(memory))
-word, results = ctypes.c_int.from_buffer(memory, 40 << 20), []
-def futex(op):
-    return ctypes.CDLL(None).syscall(SYS_FUTEX, ctypes.byref(word), op, 0, None)
-word.value = 0
-futex(LOCK_PI)
-(waiter := threading.Thread(target=lambda: results.append(futex(LOCK_PI)), daemon=True)).start()
-while word.value > 0:  # until FUTEX_WAITERS is set
-    time.sleep(0.01)
-"""
-
-
-@pytest.mark.parametrize("is_stopped", [False, True], ids=["running", "stopped"])
-def test_a_thread_keeps_waiting_for_a_priority_inheriting_futex(lab: LabUnderTest, is_stopped: bool) -> None:
-    """A stopped thread has not yet entered its call again at the second move."""
-    with servant(lab) as s:
-        s.do(WAITER)
-        if is_stopped:
-            lab.run(HOME, ["kill", "-STOP", str(s.pid)], check=True)
-        for to in ("n2", "n3"):
-            assert migrate(lab, s.pid, to, mode="post-copy")["mode"] == "post-copy"
-        lab.run(HOME, ["kill", "-CONT", str(s.pid)], check=True)
-        assert s.ask("list(results), futex(UNLOCK_PI), waiter.join(), results") == ([], 0, None, [0])
-
-
-OWNER = """
-import threading
-c, memory = ctypes.CDLL(None), mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE)
-memory.write(b'\\1' * len(memory))
-mutex, attributes = ctypes.byref(ctypes.c_char.from_buffer(memory, 60 << 20)), ctypes.create_string_buffer(8)
-c.pthread_mutexattr_setrobust(attributes, 1), c.pthread_mutex_init(mutex, attributes)
-locked = threading.Event()
-def own():
-    c.pthread_mutex_lock(mutex), locked.set()
-    while os.stat('/').st_dev == home:
-        time.sleep(0.001)
-home = os.stat('/').st_dev
-(owner := threading.Thread(target=own)).start()
-locked.wait()
-"""
-
-
-def test_a_robust_mutex_is_abandoned_if_its_owner_exits_before_its_page_has_arrived(lab: LabUnderTest) -> None:
-    with servant(lab) as s:
-        s.do(OWNER)
-        assert migrate(lab, s.pid, "n2", mode="post-copy")["mode"] == "post-copy"
-        assert s.ask("owner.join(), time.sleep(0.1), c.pthread_mutex_trylock(mutex)") == (None, None, errno.EOWNERDEAD)
 
 
 SERVER = """

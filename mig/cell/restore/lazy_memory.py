@@ -31,6 +31,8 @@ class LazyMemory:
         self.source = MemorySource.from_map(source) if source else None
         self.row, self.over, self.whole = row, over, whole
         self.no_pager = ""
+        self.must_install = False
+        """Whether the guest may run only once the pager has installed all pages and closed its userfaultfds."""
         self._pager: PagerLink | None = None
         self._filled = False  # all of it was fetched before GO
         self._reported_complete = False
@@ -73,11 +75,16 @@ class LazyMemory:
         if self._pager is not None:
             await self._pager.restored()
 
+    @property
+    def expects_fill(self) -> bool:
+        """Whether the source will ask for :meth:`fill`."""
+        return self.source is not None and self.source.mode == "pre-copy-only"
+
     async def fill(self, word: asyncio.Future[Any]) -> bool:
         """Fetch all memory before the guest resumes. Return False if the source's next message, ``word``, arrives first."""
         if self._pager is not None:
             await self._pager.push()
-            whole: asyncio.Future[Any] = asyncio.ensure_future(self._pager.whole.wait())
+            whole: asyncio.Future[Any] = asyncio.ensure_future((self._pager.arrived if self.must_install else self._pager.whole).wait())
             try:
                 await asyncio.wait({word, whole}, return_when=asyncio.FIRST_COMPLETED)
                 if not whole.done():
