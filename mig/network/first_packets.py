@@ -62,7 +62,10 @@ class FirstPackets:
         packets = wires.ask.take(partial(lost_datagrams.replace, lost))
         own = [p for p in lost if p.leaves or self._kept.gets(Question("udp", about(p)[1]))]
         lost_datagrams.report(own, self._doubt)
-        lost_datagrams.report([p for p in lost if p not in own], partial(log.warning, "not known to be this guest's: %s"))
+        try:
+            lost_datagrams.publish([p for p in lost if p not in own])
+        except OSError as e:
+            log.error("datagrams are lost, and the guest that may have their ports cannot be told: %s", e)
         return packets
 
     def _reserve_source_port(self, wires: Wiring, protocol: str, local: Local, remote: Local) -> bool:

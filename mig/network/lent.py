@@ -16,7 +16,7 @@ from mig.errors import CannotMove
 from mig.messages.cell_network import PortsUsed
 from mig.messages.migration import HomesNetwork
 from mig.model import ProcessFacts
-from mig.network import addresses, drops, home_names, policy, portset, sender, sockets
+from mig.network import addresses, drops, home_names, lost_datagrams, policy, portset, sender, sockets
 from mig.network.first_packets import FirstPackets
 from mig.network.guest_connections import GuestConnections
 from mig.network.guest_ports import GuestPorts
@@ -264,6 +264,10 @@ class LentNetwork:
             if number := self._tunnels.pop(epoch, 0):
                 self._wires.end(number)
             self._connections.forget(self._wires, epoch)
+
+    def losses(self) -> list[str]:
+        """Describe the guest's first datagrams that were lost in the queue of any agent. Raises ``OSError``."""
+        return lost_datagrams.published(self._kept.udp_since)
 
     def close(self) -> None:
         """Remove all rules, queues, tunnels and port reservations; idempotent."""

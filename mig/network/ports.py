@@ -8,6 +8,7 @@ import errno
 import logging
 import socket
 import struct
+import time
 from collections.abc import Callable, Collection, Container
 from typing import NamedTuple
 
@@ -69,6 +70,8 @@ class ReservedPorts:
         self._sender = sender
         self.mark = 0
         """The socket mark by which the packet rules recognize the placeholders."""
+        self.udp_since: dict[int, float] = {}
+        """The wall-clock time at which each UDP port that the guest has opened in a cell was first reserved."""
         self._all: dict[Endpoint, socket.socket] = {}
         self._freed: list[Endpoint] = []
         self._locks: dict[Local, socket.socket] = {}
@@ -152,6 +155,8 @@ class ReservedPorts:
             s.close()
             raise
         self._keep(place, s)
+        if not tcp:
+            self.udp_since.setdefault(place.address[1], time.time())
 
     def _has_wildcard(self, place: Endpoint) -> bool:
         """Return whether the same kind of placeholder has this port at a wildcard address that includes that of ``place``."""

@@ -197,12 +197,12 @@ def bind_later():
 QUEUES = "/proc/1/net/netfilter/nfnetlink_queue"
 
 
-def send_to_a_new_port(lab: LabUnderTest, sender: Servant, guest: Servant, kept: int, port: int) -> None:
+def send_to_a_new_port(lab: LabUnderTest, sender: Servant, guest: Servant, kept: int, port: int, times: int = 1) -> None:
     """Have a guest on n2, whose keeper is stalled, bind ``port``. Return when two datagrams for it wait at home for a keeper's answer."""
     table = lab.path("n2", f"/proc/{pid_on(lab, 'n2', guest.pid)}/net/udp")
     sender.do(f"s.sendto(b'{port}', ('127.0.0.1', {kept}))")
     lab.wait_for(lambda: f":{port:04X} " in table.read_text(), "it has bound the port")
-    sender.do(f"for word in b'one', b'two': s.sendto(word, ('127.0.0.1', {port}))")
+    sender.do(f"for word in b'one', b'two': s.sendto(word * {times}, ('127.0.0.1', {port}))")
     lab.wait_for(lambda: "2" in [line.split()[2] for line in lab.path(HOME, QUEUES).read_text().splitlines()], "they are queued")
 
 
@@ -233,3 +233,20 @@ def test_first_datagrams_outlive_another_guest(lab: LabUnderTest, order: int) ->
             lab.signal("n2", keeper, signal.SIGKILL)
             lab.wait_for(lambda: lab.path(HOME, QUEUES).read_text().count("\n") <= queues // 2, "the other's queues are gone")
         assert guest.ask("binder.join(), d.recv(9), d.recv(9)") == (None, b"one", b"two")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_first_datagrams_that_cannot_be_replaced_are_reported_from_any_queue(lab: LabUnderTest, order: int) -> None:
+    port = 7720 + order
+    with servant(lab, 1000) as guest, servant(lab, 1000) as other, servant(lab, 1000) as sender:
+        sender.do(UDP + "s = udp(0); s.setsockopt(socket.SOL_UDP, 103, 4)")  # UDP_SEGMENT
+        for s, kept in [(guest, 7716), (other, 7717)][::order]:
+            s.do(UDP + f"kept = udp({kept})" + BINDS_LATER)
+            s.move("n2")
+        with stalled(lab, "n2", row(lab, "n2", guest.pid)["helper"]), stalled(lab, "n2", row(lab, "n2", other.pid)["helper"]):
+            send_to_a_new_port(lab, sender, guest, 7716, port, times=2)
+            lab.run(HOME, "nft 'add table ip other; add chain ip other in { type filter hook input priority 0; }'", check=True)
+            lab.run(HOME, "nft delete table ip other", check=True)
+        lab.wait_for(lambda: f":{port:04X} " in lab.path(HOME, "/proc/1/net/udp").read_text(), "the port is reserved")
+        assert (other.end(), guest.end()) == (0, 74)
+        assert f"for port {port} are lost" in guest.last_words()

@@ -76,6 +76,9 @@ class Terminator:
             self._children.check_pids()
             self._children.gap.check()
             losses.report(*externals.check_offsets())
+        with g.reporting_errors():
+            for loss in self._resources.network.losses():
+                self._report.warn(loss, unreliable=True)
         for loss in self._resources.losses():
             self._report.warn(loss, unreliable=True)
         self._report.take_losses()
