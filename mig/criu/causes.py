@@ -54,6 +54,9 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "its terminal or session cannot be carried", "start it without that terminal (setsid, output to a file), or run it at home")),
     (r"file locks are hold|file-locks", Cause(
         "it shares a file lock with a process that stays behind", "try again when the lock is free, or run it at home")),
+    (r"found while seizing", Cause("one of its processes exited at that moment", "try again")),
+    (r"Can't chose service_fd_base", Cause(
+        "one of its descriptors is too close to the limit for CRIU's own", "start it with a lower `ulimit -n`")),
     (r"Can't seize|SEIZE|traced by|Unable to attach|ptrace", Cause(
         "another program traces it, such as a debugger or strace", "detach that first")),
     (r"[Nn]ested \w+ namespace|namespace.*not support", Cause(

@@ -71,6 +71,7 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
     descriptors = [d for d in procfs.descriptors(pid).values() if not (at_exec and d.cloexec)]
     exe, ghost, bits, set_id = _program(pid)
     cwd, cwd_set_id = _directory(pid)
+    areas = [] if at_exec else procfs.maps(pid)
     return Member(
         **{
             **vars(base),
@@ -85,7 +86,8 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
             "cwd": cwd,
             "cwd_set_id": cwd_set_id,
             "files": tuple(f for d in descriptors if (f := open_file(pid, d, diag, guest=guest)) is not None),
-            "mappings": () if at_exec else tuple(mappings(pid, procfs.maps(pid))),
+            "mappings": tuple(mappings(pid, areas)),
+            "lacks_vdso": {"[vvar]", "[vdso]"}.intersection(v.path for v in areas) == {"[vvar]"},
         }
     )
 

@@ -119,6 +119,7 @@ class Member:
     cwd_set_id: bool = False  # it is deleted and set-group-ID
     files: tuple[OpenFile, ...] = ()
     mappings: tuple[Mapping, ...] = ()
+    lacks_vdso: bool = False  # it has unmapped the vDSO's code, but not its data
 
 
 @record(frozen=True)

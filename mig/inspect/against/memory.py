@@ -51,6 +51,11 @@ KINDS = {
         "run it at home",
         "CRIU restores a process in the free part of its own address space, which holds 80 TiB. ThreadSanitizer reserves more.",
     ),
+    "vdso": Kind(
+        "{who} has unmapped its vDSO, as Valgrind does",
+        "run it at home",
+        "CRIU dumps such a process, but cannot restore it.",
+    ),
     "huge-pages": Kind(
         "{who} uses reserved huge pages ({what})",
         "use transparent huge pages instead",
@@ -63,6 +68,8 @@ def of_process(m: Member) -> Iterator[Obstacle]:
     """Yield an obstacle for an address space that CRIU could dump but never restore."""
     if m.address_space > MAX_ADDRESS_SPACE:
         yield Obstacle("address-space", m, str(m.address_space >> 40))
+    if m.lacks_vdso:
+        yield Obstacle("vdso", m)
 
 
 def memfd(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:

@@ -275,6 +275,22 @@ def address_space() -> Stops:
         yield
 
 
+@refused("no vDSO, as under Valgrind", "vdso")
+def no_vdso() -> Stops:
+    with open("/proc/self/maps") as maps:
+        start, end = (int(address, 16) for address in re.search(r"(\w+)-(\w+) .*\[vdso\]", maps.read()).groups())
+    (from_child, to_parent), (from_parent, to_child) = os.pipe(), os.pipe()
+    if not os.fork():  # it must not read the clock any more
+        os.close(to_child)
+        ctypes.CDLL(None).munmap(ctypes.c_void_p(start), ctypes.c_size_t(end - start))
+        os.write(to_parent, b"x")
+        os.read(from_parent, 1)
+        os._exit(0)
+    same(os.read(from_child, 1), b"x")
+    while True:
+        yield
+
+
 @moves("guard pages (MADV_GUARD_INSTALL)")
 def guard_pages() -> Stops:
     address = area(8 << 20)
