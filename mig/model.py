@@ -333,6 +333,7 @@ class GuestState(Mapped):
     since: float = 0.0  # wall time at which it came to where it is
     hold_until: float = 0.0  # keeper: wall time until which no balancer moves it, because somebody put it there by hand
     is_checkpointed: bool = False  # keeper: it has checkpoints, so it cannot be split
+    is_saving: bool = False  # keeper: it takes a checkpoint now
     confined_to: int = 0  # keeper: some of its processes use only so many of the lowest CPUs; 0: none
     host_pid: int = 0  # keeper: the guest's pid as this node sees it
     helper: int = 0  # pid of the agent or keeper
@@ -345,3 +346,8 @@ class GuestState(Mapped):
     stands: str = ""  # why it is stalled until a node returns or somebody acts, and what to do; its state stays `running`
     survivors: list[int] = field(default_factory=list)  # agent: after its root has exited, the top process of each remaining tree
     children: list[tuple[int, str]] = field(default_factory=list)  # agent: PID at home and name of each child deputy
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether its helpers work on a move or checkpoint."""
+        return self.state == "moving" or self.is_saving or self.arriving > 0

@@ -296,16 +296,21 @@ class Keeper(RunningKeeper):
 
     async def _save(self, order: departure.Save) -> None:
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
-        self.row.is_checkpointed = True
-        if await self.memory.wait(timeouts.SAVED() / 2):
+        self.row.is_checkpointed = self.row.is_saving = True
+        try:
+            await self.watchers.changed()
+            if not await self.memory.wait(timeouts.SAVED() / 2):
+                why = f"its memory has not all arrived on {self.node.name} yet"
+                error = MoveFailed(f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: {why}")
+                await self.tell_agent(departure.Saved(number=order.number, error=error.to_wire()))
+                return
             await self._ping()
             await self.send_warnings()  # the checkpoint keeps them
             self._prepare_dump(order)
             await self.tell_agent(await checkpoint.take(self, order))
             self._check_parent()
-        else:
-            why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
-            await self.tell_agent(departure.Saved(number=order.number, error=MoveFailed(why).to_wire()))
+        finally:
+            self.row.is_saving = False
 
     async def _move(self, order: departure.Move) -> None:
         """Move the guest to the node that the agent names, with this keeper as the source."""

@@ -101,6 +101,17 @@ def test_short_of_memory_a_node_sends_its_smallest_sufficient_process_away(own_l
     lab.wait_for(lambda: where(lab, first["pid"]) == "n2", what="it is on n2")
 
 
+@pytest.mark.thorough
+def test_checkpoints_do_not_draw_a_guest_home(lab: Any) -> None:
+    began, job = time.time(), lab.spawn("n1", ["mosrun", "-A", "5s", "-N", "n2", "python3", "-c", MEMORY, "30"])
+    lab.wait_for(lambda: where(lab, job) == "n2", what="the job on n2")
+    for _ in range(20):
+        lab.run("n1", f"migrate {job} --checkpoint")
+        time.sleep(0.3)
+    assert lab.events("n2", after=began, kind="balance") == []
+    assert len(lab.events("n1", after=began, kind="checkpoint", outcome="saved")) >= 20
+
+
 SOURCE = "int f{0}(int x) {{ int y = {0}; for (int i = 0; i < x; i++) y = y * 31 + i; return y; }}\n"
 
 

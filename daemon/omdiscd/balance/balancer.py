@@ -77,7 +77,7 @@ class Balancer:
             else:
                 await asyncio.sleep(period)
             self.jobs.sweep()
-            self.candidates.forget()
+            self.candidates.update()
             if self.config.age_shares and ((wanted := self.shares.wanted()) or self.shares.used):
                 await asyncio.to_thread(self.shares.apply, wanted)
             if self._is_enabled:

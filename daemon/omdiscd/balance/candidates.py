@@ -16,10 +16,11 @@ from mig.inspect.facts import gather
 from mig.kernel import procfs
 from mig.records import record
 from omdiscd.balance.forecasts import Forecasts
+from omdiscd.balance.guest_io import GuestIo
 from omdiscd.balance.steps import Steps
 from omdiscd.balance.subtrees import busy_subtrees, step_length
 from omdiscd.balance.switches import Switches
-from omdiscd.guests.registry import Guests, Link
+from omdiscd.guests.registry import Guests
 from omdiscd.load.procscan import TICK, Process
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.job_table import Job
@@ -32,10 +33,8 @@ _CACHE_S = 30.0
 """Seconds for which the reasons why a process cannot move are cached."""
 _MIN_DRAG = 0.1
 """Fraction of its time that a guest must lose to I/O with home to be a candidate although it is not CPU-bound."""
-_SETTLED = 5.0
-"""Seconds after a guest's arrival during which its helpers' CPU time is attributed to the move, not to I/O."""
 _AFTER_SPLIT_S = 30.0
-"""Seconds after a split in which the guest does not move as a whole: the split's work looks like I/O, and at home it cannot split."""
+"""Seconds after a split in which the guest does not move as a whole: the part's start looks like I/O, and at home it cannot split."""
 _SPLITTABLE = ("running", "moving")
 """A guest counts as moving during a split too, and the agent of its next part can start meanwhile."""
 _CHANGED_S = 2.5
@@ -63,16 +62,18 @@ class Candidates:
         """The last known reasons why processes cannot move, by PID."""
         self._inspected_at: dict[int, float] = {}
         self._forecasts = Forecasts(sampler.table)
+        self._guest_io = GuestIo(sampler, guests)
         self.steps = Steps(jobs, lambda pid: pid in mover.active or guests.agent(pid) is not None)
         self._split_at: dict[int, float] = {}
         self._children: set[int] = set()
         self._changed_at = 0.0
         self._cooldowns: dict[tuple[int, int], Cooldown] = {}
 
-    def forget(self) -> None:
-        """Drop the entries of exited processes, and cached reasons that have expired."""
+    def update(self) -> None:
+        """Sample the processes' I/O, and drop the entries of exited ones and cached reasons that have expired."""
         now, alive = time.monotonic(), self.sampler.table.processes
         self._forecasts.update()
+        self._guest_io.update()
         self._cooldowns = {k: r for k, r in self._cooldowns.items() if k[0] in alive and alive[k[0]].start == k[1]}
         self._split_at = {p: t for p, t in self._split_at.items() if now - t < _AFTER_SPLIT_S}
         self._inspected_at = {p: t for p, t in self._inspected_at.items() if p in alive and now - t < _CACHE_S}
@@ -205,7 +206,7 @@ class Candidates:
         c = self.mover.candidate(pid, comm, placed=bool(job and job.placed), only=self.allowed_nodes(pid, job))
         keeper = self.guests.keeper(pid)
         home = keeper.state.home if keeper and keeper.state else self.sampler.info.name
-        c = replace(c, home=home, drag=self._drag(keeper, c.threads), dirty=self.mover.targets.measured.dirty)
+        c = replace(c, home=home, drag=self._guest_io.drag(keeper), dirty=self.mover.targets.measured.dirty)
         p = self.sampler.table.processes.get(pid)
         if p is None or home != self.sampler.info.name:
             return c
@@ -230,21 +231,6 @@ class Candidates:
         except (BadInput, ProcessLookupError):
             return allowed  # it has ended
         return frozenset(fit & allowed if allowed else fit) or frozenset({me.name})
-
-    def _drag(self, keeper: Link | None, threads: float) -> float:
-        """Estimate the fraction of its time that a guest loses to I/O with home.
-
-        Home's helpers work about as much as those here, and the guest waits for both. So the loss is twice the local helpers' CPU time,
-        relative to the guest's total.
-        """
-        s = keeper.state if keeper else None
-        if s is None or s.home == self.sampler.info.name or time.time() - s.since < _SETTLED:
-            return 0.0
-        table = self.sampler.table
-        guest = {s.host_pid, *table.below(s.host_pid)}
-        helpers = [p for p in (s.helper, *table.below(s.helper)) if p not in guest and p in table.processes]
-        waits = 2 * sum(table.processes[p].busy for p in helpers)
-        return min(DRAG_MAX, waits / (waits + max(threads, 0.01))) if waits > 0.02 else 0.0
 
     def _guests_inside(self) -> dict[int, int]:
         """Map each process of the guests that run here to the local PID of its guest's root process."""

@@ -42,6 +42,8 @@ class Link:
         self.path, self.role, self.sock = path, role, sock
         self.inode = _inode(path)
         self.state: GuestState | None = None
+        self.transferred_at = time.monotonic()
+        """Monotonic time up to which its guest's memory may have been in transit."""
         self.known = asyncio.Event()  # set with the first state
         self.since = time.monotonic()
         self.closed = False
@@ -230,6 +232,8 @@ class Guests:
         match read(m, *NEWS):
             case State(state=state):
                 old, link.state = link.state, state
+                if old is not None and old.is_transferring:
+                    link.transferred_at = time.monotonic()
                 if old is not None and old.pid != state.pid:
                     self.look()
                     if link.role == "agent":

@@ -48,6 +48,8 @@ class ProcessTable:
     def __init__(self) -> None:
         self.processes: dict[int, Process] = {}
         self._kernel: set[int] = set()
+        self.sampled_from = 0.0
+        """Monotonic time at which the last interval began."""
         self._last = 0.0
         self._scans = 0
         self._below: dict[int, list[int]] | None = None
@@ -55,7 +57,7 @@ class ProcessTable:
     def look(self, now: float) -> None:
         """Rescan /proc; ``now`` is the current monotonic time."""
         dt = now - self._last if self._last else 0.0
-        self._last = now
+        self.sampled_from, self._last = self._last, now
         self._scans += 1
         if self._scans % _RECHECK == 0:
             self._kernel.clear()
