@@ -393,15 +393,22 @@ def shared_lab(request: pytest.FixtureRequest) -> LabUnderTest:
     return tier.stash[_SHARED]
 
 
-LIVELY = {"test_adaptive_pool", "test_economy", "test_economy_mix", "test_moslab", "test_mosrun"}
+LIVELY = {
+    "test_adaptive_pool", "test_chaos", "test_company", "test_economy", "test_economy_mix", "test_moslab", "test_mosrun",
+    "test_step_starts",
+}  # fmt: skip
 """Modules in whose tests processes move by themselves; elsewhere a guest that talks much would be drawn home in the middle of a test."""
 AS_ROOT = {"test_bad_input", "test_docs_sessions", "test_moslab", "test_shared_files"}
 """Modules whose processes are root's, and whose nodes admit them.  All others spawn an ordinary user's, under the default admission.
 :func:`helpers.migrate` sets the admission that suits the owner of the process."""
 
 
+def _module(request: pytest.FixtureRequest) -> str:
+    return request.module.__name__.rpartition(".")[2]
+
+
 def _is_ordinary(request: pytest.FixtureRequest) -> bool:
-    return request.module.__name__.rpartition(".")[2] not in AS_ROOT
+    return _module(request) not in AS_ROOT
 
 
 def _admit(lab: LabUnderTest, request: pytest.FixtureRequest) -> None:
@@ -413,8 +420,7 @@ def _admit(lab: LabUnderTest, request: pytest.FixtureRequest) -> None:
 @pytest.fixture
 def lab(request: pytest.FixtureRequest, shared_lab: LabUnderTest) -> Iterator[LabUnderTest]:
     """Three nodes with running daemons that see each other."""
-    module = request.module.__name__.rpartition(".")[2]
-    shared_lab.let_move(module in LIVELY)
+    shared_lab.let_move(_module(request) in LIVELY)
     _admit(shared_lab, request)
     yield shared_lab
     if FAILED in request.node.stash:  # it broke off in the middle, and what it left must fail no other
@@ -438,7 +444,10 @@ def bare_lab() -> Iterator[LabUnderTest]:
 
 @pytest.fixture
 def own_lab(request: pytest.FixtureRequest) -> Iterator[Callable[..., LabUnderTest]]:
-    """Make labs for this test alone: ``own_lab("--set", "auto=all", nodes=2)``; they end with it."""
+    """Make labs for this test alone: ``own_lab("--set", "auto=all", nodes=2)``; they end with it.
+
+    The balancer runs only in the modules of :data:`LIVELY`, or as a setting of ``auto`` says.
+    """
     names: list[str] = []
     made: list[LabUnderTest] = []
 
@@ -447,6 +456,8 @@ def own_lab(request: pytest.FixtureRequest) -> Iterator[Callable[..., LabUnderTe
         made.append(LabUnderTest(names[-1], *up, nodes=nodes))
         if "--no-wait" not in up and _is_ordinary(request):
             _admit(made[-1], request)
+        if "--no-wait" not in up and _module(request) not in LIVELY and not any("auto=" in word for word in up):
+            made[-1].let_move(False)
         return made[-1]
 
     yield make

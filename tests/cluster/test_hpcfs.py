@@ -22,7 +22,7 @@ def is_mounted(lab, directory):
 
 
 def test_scripts_read_the_pool_and_only_root_gives_orders(own_lab):
-    lab = own_lab("--set", "speed=1.5", nodes=2)
+    lab = own_lab("--set", "speed=1.5", "--set", "auto=mosrun", nodes=2)
     ids = {n["name"]: n["id"] for n in lab.ask("n1", "status")["nodes"]}
     roots, users = mount(lab, "/var/tmp/hpc", 0), mount(lab, "/var/tmp/mine", 1000)
     for directory in ("/var/tmp/hpc", "/var/tmp/mine"):

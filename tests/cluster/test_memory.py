@@ -122,7 +122,6 @@ def test_an_aborted_move_costs_nothing_whatever_had_been_hidden(lab: Any, block:
 def test_a_guest_of_a_node_that_is_emptied_needs_it_no_more(own_lab: Any) -> None:
     """Pre-copy to the end: the node is cut off in the moment in which its guest has left it."""
     lab = own_lab()
-    lab.let_move(False)
     block = Block(lab, "emptied")
     move(lab, block.pid, "n2", "auto")
     arrived(lab, block.pid, 1)
@@ -263,7 +262,6 @@ def test_nodes_whose_kernel_does_not_tell_of_writes(own_lab: Any, monkeypatch: p
     """Memory is compared instead, before the freeze and once more after the resume: away, on and home again, in the pause too."""
     monkeypatch.setenv("MIG_TRACKING", "compare")
     lab = own_lab(nodes=3)
-    lab.let_move(False)
     block = Block(lab, "compared")
     for leg, (to, mode) in enumerate((("n2", "auto"), ("n3", "pre-copy-only"), ("home", "pre-copy")), 1):
         result = move(lab, block.pid, to, mode)

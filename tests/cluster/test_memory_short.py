@@ -21,7 +21,6 @@ SIZE = 192
 def test_memory_that_runs_out_at_the_destination(own_lab: Callable[..., Any], mode: str) -> None:
     """Its omdiscd sees the machine's free memory, so it agrees; the kernel then refuses: nothing is lost, and with more memory it moves."""
     lab = own_lab(nodes=2)
-    lab.let_move(False)
     block = Block(lab, f"short-{mode}", SIZE)
     with memory_limit(lab, "n2", (SIZE * 3 // 4) << 20):
         r = lab.run("n1", ["migrate", "--mode", mode, str(block.pid), "n2"])
@@ -41,7 +40,6 @@ def test_memory_that_runs_out_at_the_destination(own_lab: Callable[..., Any], mo
 def test_a_destination_that_knows_it_is_short_refuses(own_lab: Callable[..., Any]) -> None:
     """Before anything is done to the process."""
     lab = own_lab("--set", f"mem_total={(SIZE * 3 // 4) << 20}", nodes=2)
-    lab.let_move(False)
     block = Block(lab, "refused", SIZE)
     r = lab.run("n1", ["migrate", str(block.pid), "n2"])
     assert r.returncode == 3 and "MiB of memory to give" in r.stderr, r.stdout + r.stderr

@@ -182,7 +182,6 @@ def said(lab: Any, pid: int) -> str:
 @pytest.mark.thorough
 def test_a_node_without_a_criu_that_works_is_refused_until_it_has_one(own_lab: Any) -> None:
     lab = own_lab(nodes=2)
-    lab.let_move(False)
     criu = Path(sys.prefix) / "libexec" / "mig" / "criu" / "criu"
     with servant(lab) as s:
         lab.run("n2", f"mv {criu} {criu}.away", check=True)

@@ -24,7 +24,6 @@ SOURCE = Path(__file__).parents[1] / "support" / "faults" / "jumping.c"
 @pytest.fixture
 def jumpy(own_lab: Callable[..., LabUnderTest], monkeypatch: pytest.MonkeyPatch) -> LabUnderTest:
     lab = own_lab()
-    lab.let_move(False)
     for n in lab.lab.nodes:
         subprocess.run(["gcc", "-shared", "-fPIC", "-o", lab.path(n.name, "/tmp/j.so"), SOURCE], check=True)
         with monkeypatch.context() as m:

@@ -198,7 +198,6 @@ def test_a_pager_is_replaced_while_the_source_is_unreachable(lab: Any, faults: F
 def test_deaths_at_random_times(own_lab: Callable[..., Any], record_property: Callable[[str, object], None]) -> None:
     """One to three of them at once, over a link on which the memory takes more than a second."""
     lab = own_lab("--link", "1gbit", nodes=2)
-    lab.let_move(False)
     times = int(os.environ.get("DEATHS", "200"))
     chance = random.Random(int(os.environ.get("SEED", times)))
     seen: Counter[str] = Counter()
