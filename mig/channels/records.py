@@ -6,6 +6,7 @@ several full ones. A run is one DATA frame, and one write at home, which the ker
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 from collections import deque
@@ -64,8 +65,9 @@ class RunSource(Source):
         if self._reader is None:
             return super().read_some(n)
         self.runs = [self._reader.read(self.fd)]
-        while (n := n - len(self.runs[-1])) > 0 and unread(self.fd):
-            self.runs.append(self._reader.read(self.fd))
+        with contextlib.suppress(BlockingIOError):  # the injector has taken a write back
+            while (n := n - len(self.runs[-1])) > 0 and unread(self.fd):
+                self.runs.append(self._reader.read(self.fd))
         return b"".join(self.runs)
 
     def close(self) -> None:

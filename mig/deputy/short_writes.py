@@ -3,8 +3,8 @@
 A write to a full pipe, socket or terminal blocks until all data is written. The freezer or ptrace wakes the thread, and the kernel
 returns the partial count, as after Ctrl-Z and ``fg``. A program that ignores the count loses data. So the rest is written on its behalf
 before it sees the result: by enlarging the buffer if possible, and otherwise as fast as the reader allows. A receive with MSG_WAITALL
-is completed likewise. A short read of /dev/zero or of random bytes is repeated, as is ``sigtimedwait`` (:mod:`.restart_syscalls`).
-:mod:`.short_copies` has the other calls.
+is completed likewise. A write to a pipe that cannot grow is undone and restarted (:mod:`.pipe_undo`). A short read of /dev/zero or of
+random bytes is repeated, as is ``sigtimedwait`` (:mod:`.restart_syscalls`). :mod:`.short_copies` has the other calls.
 
 Transfers that stay short are reported to :mod:`mig.losses`.
 """
@@ -17,19 +17,19 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from mig import losses
-from mig.deputy import short_copies
-from mig.deputy.restart_syscalls import NR_SIGTIMEDWAIT, Call, calls, restart_sigtimedwait
+from mig.deputy import pipe_undo, short_copies
+from mig.deputy.restart_syscalls import ERESTARTSYS, NR_SIGTIMEDWAIT, Call, calls, restart_sigtimedwait
 from mig.deputy.short_copies import MOST, Rest
-from mig.deputy.transfer_ends import End, StreamSocket, blocking_end
+from mig.deputy.transfer_ends import MAX_PIPE_SIZE, End, StreamSocket, blocking_end
 from mig.errors import CannotMove, MoveFailed
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.libc import process_vm_readv, process_vm_writev
-from mig.kernel.ptrace import NO_SYSCALL, Tracee, reaped, user_regs_struct
+from mig.kernel.ptrace import NO_SYSCALL, PTRACE_O_EXITKILL, Tracee, reaped, user_regs_struct
 from mig.os_errors import shortage
 from mig.timeouts import WRITTEN
 
@@ -151,6 +151,28 @@ class Transfer:
             at -= n
         raise AssertionError("nothing is left")
 
+    def restart(self, writers: pipe_undo.Writers, on_loss: Callable[[str], None]) -> None:
+        """Undo an incomplete write to a pipe and make the thread repeat it, if none of it has been read."""
+        tid, fd, count = self.thread.tid, self._regs.rdi & 0xFFFFFFFF, self._regs.rax
+        if not self.left or self._request.noun != "pipe" or count > MAX_PIPE_SIZE:
+            return
+        with contextlib.suppress(OSError):  # the write is completed or reported instead
+            if not writers.are_idle(procfs.descriptor(tid, fd)):
+                return
+            written = b""
+            for address, n in self._request.parts:
+                written += process_vm_readv(tid, address, size) if (size := min(n, count - len(written))) else b""
+            self.thread.add_options(PTRACE_O_EXITKILL)  # it must not run on if we die with the pipe's data
+            try:
+                is_undone, is_intact = pipe_undo.take_back(tid, fd, written)
+                if not is_intact:
+                    on_loss(f"data in a pipe of process {procfs.inner(tid, tid)} was lost or reordered when a blocked write was undone")
+                if is_undone:
+                    self.left, self._regs.rax = 0, ERESTARTSYS
+                    self.thread.setregs(self._regs)
+            finally:
+                self.thread.remove_options(PTRACE_O_EXITKILL)
+
     def stop(self) -> None:
         """Do nothing: unlike that of a :class:`Rest`, this thread is always stopped and has its count."""
 
@@ -224,24 +246,33 @@ class _Held:
     def __init__(self, timeout: float | None) -> None:
         self._timeout = timeout or WRITTEN()
         self._transfers: dict[int, tuple[Transfer | Rest, float]] = {}
+        self._losses: list[str] = []
         self.killed: list[int] = []
         """The threads that were killed meanwhile, and have to be reaped by their tracer."""
 
     def __bool__(self) -> bool:
         return bool(self._transfers)
 
+    def __contains__(self, tid: object) -> bool:
+        return tid in self._transfers
+
     def add(self, thread: Tracee) -> None:
-        """Hold a stopped thread if its call was cut short, and otherwise detach from it."""
-        transfer = None
-        try:
-            with contextlib.suppress(ProcessLookupError):  # not in a stop yet, or killed
-                restart_sigtimedwait(thread)
-                transfer = ended_early(thread) or short_copies.ended_early(thread)
-        finally:
-            if transfer is None:
-                _detach(thread)
-            else:
+        """Hold a stopped thread if its call was cut short."""
+        with contextlib.suppress(ProcessLookupError):  # not in a stop yet, or killed
+            restart_sigtimedwait(thread)
+            if transfer := ended_early(thread) or short_copies.ended_early(thread):
                 self._transfers[thread.tid] = transfer, time.monotonic() + (COPY_S if transfer.is_to_file else self._timeout)
+
+    def restart_writes(self, stopped: Container[int]) -> None:
+        """Restart the writes to pipes that have no room for their rest. None of the threads in ``stopped`` can run."""
+        writers, writes = pipe_undo.Writers(stopped), [t for t, _ in self._transfers.values() if isinstance(t, Transfer)]
+        for write in writes:
+            write.advance()
+        while writes := [write for write in writes if write.left]:
+            for write in writes:
+                write.restart(writers, self._losses.append)
+            if all(write.left for write in writes):  # else an earlier write to the same pipe may be at its end now
+                return
 
     def seize(self, waiting: Iterable[Call]) -> bool:
         """Examine the frozen threads whose calls may have been cut short, and return whether there were any."""
@@ -249,7 +280,11 @@ class _Held:
         for tid in suspects:
             with contextlib.suppress(ProcessLookupError, ChildProcessError):  # killed
                 (thread := Tracee(tid, suspend_seccomp=False)).stop()
-                self.add(thread)
+                try:
+                    self.add(thread)
+                finally:
+                    if tid not in self:
+                        _detach(thread)
         return bool(suspects)
 
     def advance(self) -> bool:
@@ -260,7 +295,7 @@ class _Held:
 
     def release(self) -> list[str]:
         """Detach from all threads, and return a message for each transfer that stays short."""
-        short = []
+        short, self._losses = self._losses, []
         while self._transfers:
             tid, (transfer, _) = self._transfers.popitem()
             transfer.stop()
@@ -295,8 +330,9 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     try:
         while True:
             await _freeze_serving(group)
-            waiting = calls((p, t) for p in group.procs() for t in procfs.threads(p))
-            has_seized = held.seize(waiting)
+            threads = [(p, t) for p in group.procs() for t in procfs.threads(p)]
+            has_seized = held.seize(waiting := calls(threads))
+            held.restart_writes({tid for _, tid in threads})
             if not held.advance():
                 break
             group.thaw()
@@ -351,7 +387,9 @@ def thaw(group: Cgroup) -> None:
     held = _Held(None)
     try:
         # A thread in state D still waits for a file, and would block us. One that has a tracer is being completed already.
-        held.seize(c for c in calls((p, t) for p in group.procs() for t in _threads(p)) if _is_suspect(c) and _is_seizable(c))
+        threads = [(p, t) for p in group.procs() for t in _threads(p)]
+        held.seize(c for c in calls(threads) if _is_suspect(c) and _is_seizable(c))
+        held.restart_writes({tid for _, tid in threads} if held and group.is_frozen() else held)
     finally:
         group.thaw()
         _complete_in_background(held)
@@ -396,9 +434,15 @@ def detach_all(threads: Iterable[Tracee], timeout: float | None = None) -> list[
 
     Return a message for each transfer that stays short.
     """
-    held = _Held(timeout)
-    for t in threads:
-        held.add(t)
+    held, stopped = _Held(timeout), {t.tid: t for t in threads}
+    try:
+        for t in stopped.values():
+            held.add(t)
+        held.restart_writes(stopped)
+    finally:
+        for t in stopped.values():
+            if t.tid not in held:
+                _detach(t)
     while held.advance():
         time.sleep(POLL)
     return held.release()

@@ -11,6 +11,7 @@ import os
 import select
 import socket
 import struct
+import subprocess
 import threading
 import tty
 from collections.abc import Iterator
@@ -119,15 +120,69 @@ def test_the_beginning_of_tracking_ends_no_write_early(start: Start, pipe: tuple
     assert read(pipe[0]) == data(900_000)
 
 
-def test_a_write_that_nobody_reads_tells_what_it_has_written(start: Start, pipe: tuple[int, int]) -> None:
+def test_a_write_that_is_partly_read_and_stalls_tells_what_it_has_written(start: Start, pipe: tuple[int, int]) -> None:
     t = writer(start, pipe, "write", 3_000_000)
-    with pytest.raises(MoveFailed, match=f"returned {MAX_PIPE_SIZE} of 3000000 bytes"):
+    first = read(pipe[0], 4096)
+    with pytest.raises(MoveFailed, match=f"returned {4096 + MAX_PIPE_SIZE} of 3000000 bytes"):
         asyncio.run(short_writes.freeze(t.group, timeout=0.1))
     assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
     t.group.thaw()
-    assert t.line() == str(MAX_PIPE_SIZE)
+    assert t.line() == str(4096 + MAX_PIPE_SIZE)
     assert len(losses.take()) == 1
-    assert read(pipe[0]) == data(MAX_PIPE_SIZE)
+    assert first + read(pipe[0]) == data(4096 + MAX_PIPE_SIZE)
+
+
+def stop_by(how: str, t: Target) -> None:
+    if how == "injector":
+        begun = inject.track({t.pid: [(a.mapping.start, a.mapping.end) for a in read_areas(t.pid)]})[t.pid]
+        assert not isinstance(begun, str)
+        os.close(begun[0])
+    elif how == "freeze":
+        asyncio.run(short_writes.freeze(t.group))
+        t.group.thaw()
+    else:
+
+        async def thaw() -> None:
+            t.group.freeze()
+            short_writes.thaw(t.group)
+            await short_writes.wait_for_background()
+
+        asyncio.run(thaw())
+
+
+PRODUCER = """
+import os, sys
+w, data = int(sys.argv[1]), bytes(i * 7 % 251 for i in range(100_000))
+if not os.fork():  # it has the pipe too, like a shell
+    sys.stdin.read()
+    os._exit(0)
+print("up", flush=True)
+print(*{os.writev(w, [data[:30_001], b"", data[30_001:]]) for _ in range(30)}, flush=True)
+"""
+
+
+@pytest.mark.parametrize("how", ["freeze", "injector", "thaw"])
+def test_a_writer_with_a_stalled_reader_can_be_stopped_again_and_again(start: Start, pipe: tuple[int, int], how: str) -> None:
+    t, got = start(PRODUCER, str(pipe[1]), pass_fds=[pipe[1]], stdin=subprocess.PIPE), b""
+    os.close(pipe[1])
+    for _ in range(7):
+        until(lambda: (c := procfs.syscall(t.pid, t.pid)) is not None and c.nr == 20, "in its write")
+        stop_by(how, t)
+        got += read(pipe[0], 5000)
+    assert got + read(pipe[0], 3_000_000 - len(got)) == data(100_000) * 30
+    assert t.line() == "100000" and not losses.take()
+
+
+def test_no_write_is_taken_back_while_another_writer_waits_for_room(start: Start, pipe: tuple[int, int]) -> None:
+    fcntl.fcntl(pipe[1], fcntl.F_SETPIPE_SZ, MAX_PIPE_SIZE)
+    os.write(pipe[1], bytes(MAX_PIPE_SIZE - 8192))
+    t = writer(start, (pipe[0], os.dup(pipe[1])), "write", 100_000)
+    other = writer(start, pipe, "write", 200_000)
+    with pytest.raises(MoveFailed, match="returned 8192 of 100000 bytes"):
+        asyncio.run(short_writes.freeze(t.group, timeout=0.1))
+    t.group.thaw()
+    assert read(pipe[0]) == bytes(MAX_PIPE_SIZE - 8192) + data(8192) + data(200_000)
+    assert (t.line(), other.line()) == ("8192", "200000")
 
 
 def test_a_move_is_refused_rather_than_cut_a_large_write_short(start: Start, pipe: tuple[int, int]) -> None:
@@ -246,6 +301,7 @@ def blocked(t: Target, nr: int) -> None:
 @pytest.mark.thorough
 def test_a_write_is_completed_although_the_move_is_cancelled(start: Start, pipe: tuple[int, int]) -> None:
     t = writer(start, pipe, "write", 3_000_000)
+    first = read(pipe[0], 4096)  # so that the write cannot be undone
 
     async def cancel() -> bytes:
         freezing = asyncio.create_task(short_writes.freeze(t.group, timeout=120))
@@ -254,7 +310,7 @@ def test_a_write_is_completed_although_the_move_is_cancelled(start: Start, pipe:
         await asyncio.wait([freezing])
         return await asyncio.to_thread(read, pipe[0])
 
-    assert len(asyncio.run(cancel())) == 3_000_000
+    assert len(first + asyncio.run(cancel())) == 3_000_000
     assert t.line() == "3000000" and not losses.take()
 
 
@@ -484,6 +540,7 @@ def test_a_write_that_the_injector_cuts_short_after_the_move_was_cancelled_is_re
     monkeypatch.setenv("MIG_RUN", str(tmp_path))
     monkeypatch.setattr(paths, "RUN", tmp_path)
     t = writer(start, pipe, "write", 3_000_000)
+    read(pipe[0], 4096)  # so that the write cannot be undone
     memory = [(a.mapping.start, a.mapping.end) for a in read_areas(t.pid)]
 
     async def cancelled() -> list[str]:
