@@ -129,9 +129,17 @@ class StreamSocket(End):
     def write(self, fd: int, data: bytes) -> int:
         """As :meth:`End.write`. A receiver with SO_PASSCRED gets the process's credentials, not ours."""
         self._check(fd)
-        who = procfs.status(self._tid)
-        sender = socket.SOL_SOCKET, socket.SCM_CREDENTIALS, struct.pack("iII", who.tgid, who.uids[0], who.gids[0])
-        return self._socket.sendmsg([data], [sender] if self.is_unix else [], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+        if self.is_unix:
+            who = procfs.status(self._tid)
+            sender = socket.SOL_SOCKET, socket.SCM_CREDENTIALS, struct.pack("iII", who.tgid, who.uids[0], who.gids[0])
+            return self._socket.sendmsg([data], [sender], flags)
+        try:  # TCP appends to its last segment even if the buffer is overfull, so each freeze would have another write to complete
+            return self._socket.send(data, flags | socket.MSG_EOR)
+        except OSError as e:
+            if e.errno != errno.EOPNOTSUPP:  # kernel TLS on older kernels
+                raise
+            return self._socket.send(data, flags)
 
     def read(self, fd: int, size: int, *, keeps_control: bool) -> bytes:
         """Read up to ``size`` bytes; b"" at the end of the stream. Raises ``BlockingIOError``.

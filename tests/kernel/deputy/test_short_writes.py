@@ -12,6 +12,7 @@ import select
 import socket
 import struct
 import subprocess
+import termios
 import threading
 import tty
 from collections.abc import Iterator
@@ -220,6 +221,18 @@ def test_a_write_to_a_stalled_socket_is_completed(start: Start, kind: str, how: 
         assert t.line() == "900000"
         assert w.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == size
         assert read(r.fileno(), 900_000) == data(900_000)
+
+
+@pytest.mark.parametrize("kind", ["tcp", "unix"])
+def test_repeated_freezes_add_only_one_write_to_a_stalled_socket(start: Start, kind: str) -> None:
+    r, w = connection(kind)
+    with r, w:
+        t, queued = start("import os\nprint('up', flush=True)\nwhile True: os.write(0, bytes(300_001))", stdin=w), []
+        for _ in range(8):
+            blocked(t, 1)
+            stop_by("freeze", t)
+            queued.append(int.from_bytes(fcntl.ioctl(w, termios.TIOCOUTQ, bytes(4)), "little"))
+        assert max(queued) - queued[0] < 300_001
 
 
 def test_the_rest_of_a_write_has_the_credentials_of_its_process(start: Start) -> None:
