@@ -30,6 +30,7 @@ from mig.kernel import priority, procfs, reserve
 from mig.messages import cell_setup, departure, home
 from mig.messages.children import Origin
 from mig.messages.migration import HomesPart, KeepersRequest
+from mig.migration import workdir
 from mig.migration.machine import Source, State
 from mig.model import NodeInfo
 from mig.os_errors import failure
@@ -131,7 +132,7 @@ class RunningKeeper(ReportingKeeper):
         self._tasks.spawn(self._guest_events())
         self._kept.set()
         self._tasks.spawn(self._await_source_ack())
-        self._tasks.spawn(self._lower_priority())
+        self._tasks.spawn(self._finish_arrival())
         self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.supervise(self._home_cgroups.sentinel.watch)
         if self.host_cgroups is not None:
@@ -161,11 +162,13 @@ class RunningKeeper(ReportingKeeper):
         else:
             self.prepared.end()
 
-    async def _lower_priority(self) -> None:
-        """Return the helpers to normal priority when the guest no longer waits for its memory."""
+    async def _finish_arrival(self) -> None:
+        """Once the guest has all its memory, return the helpers to normal priority and delete the images, which take as much again."""
         await self.memory.wait(0)
         with contextlib.suppress(OSError):  # the cell has ended
             priority.group_ordinary(self.prepared.cell.own_cgroup.procs())
+        if self.request.start is None:
+            await asyncio.to_thread(workdir.delete_images, self.work)
 
     async def _guest_events(self) -> None:
         try:

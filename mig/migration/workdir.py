@@ -91,6 +91,13 @@ def _create(d: Path) -> Path:
     return d
 
 
+def delete_images(d: Path) -> None:
+    """Delete the images in the work directory ``d``, and keep CRIU's logs. Whatever remains is deleted with the directory."""
+    with contextlib.suppress(OSError):
+        for image in list((d / "img").rglob("*.img")):
+            image.unlink()
+
+
 def owner(d: Path) -> ProcessId | None:
     """Return the process that has created the work directory ``d``, if that names it."""
     try:

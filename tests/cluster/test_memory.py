@@ -34,6 +34,15 @@ def block(lab: Any, request: pytest.FixtureRequest) -> Iterator[Block]:
     lab.signal("n1", b.pid, signal.SIGKILL)
 
 
+def test_a_host_keeps_no_copy_of_a_restored_guest(lab: Any) -> None:
+    with servant(lab) as guest:
+        guest.do("data = os.urandom(20 << 20); os.write(fd := os.memfd_create('m'), data)")
+        move(lab, guest.pid, "n2", "full")
+        lab.wait_for(lambda: int(lab.run("n2", "du -sm /run/mig/work").stdout.split()[0]) < 10, "its images are deleted")
+        guest.move("n3")
+        assert guest.ask("os.pread(fd, 30 << 20, 0) == data")
+
+
 @pytest.mark.thorough
 def test_every_mode_brings_a_guest_that_changes_its_address_space_through_whole(lab: Any, programs: str) -> None:
     """Unmap, discard, mremap, fork and exec while pages arrive: home -> n2 -> n3 -> home, each mode at least once."""
