@@ -8,7 +8,6 @@ import logging
 import os
 import signal
 import socket
-import stat
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -99,7 +98,7 @@ class DeputyHandle:
                 self._originals.forget_dead()
             self.holder = deputy.holder or 0
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
-            self._close_locked(self._deputy)
+            self._close_files(self._deputy)
             for fd in [*(fd for fd, _ in fifo.named(self.pid)), *sockets.descriptors(self.pid)]:
                 self._deputy.close_descriptor(fd)  # the agent has them, until the guest is at home again
             source.leave_group()
@@ -198,12 +197,14 @@ class DeputyHandle:
             for m in await asyncio.to_thread(self._originals.collect):
                 self._on_child_signal(m)
 
-    def _close_locked(self, deputy: DeputyLink) -> None:
-        """Close the deputy's descriptors of locked files. The file server holds them for the guest, and the deputy must not prolong the
-        locks.
+    def _close_files(self, deputy: DeputyLink) -> None:
+        """Close the deputy's regular files, except for standard streams without a lock.
+
+        The guest has them through the file server. The deputy would keep them locked, allocated or busy after the guest's close.
         """
-        for fd, _ in filelocks.locked(self.pid):
-            if stat.S_ISREG(os.stat(f"/proc/{self.pid}/fd/{fd}").st_mode):
+        locked = {fd for fd, _ in filelocks.locked(self.pid)}
+        for fd, target in procfs.targets([self.pid]).get(self.pid, {}).items():
+            if (fd > 2 or fd in locked) and target.startswith("/") and os.path.isfile(f"/proc/{self.pid}/fd/{fd}"):
                 deputy.close_descriptor(fd)
 
     async def kill_members(self) -> None:
