@@ -104,6 +104,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
                 _claim_numbers(server, leaving)
             server.descriptions.take(pid, fds)
             if has_exited:
+                server.kept_writers.release_all()
                 _wait_for_inherited(server)
             if fds:
                 server.guest_locks.start_worker()
@@ -135,14 +136,18 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Inherit(pids=pids, locked=locked):
             server.held.track(pids)
             server.guest_locks.from_home(pids, locked=locked)
+            server.kept_writers.from_home(pids, but={d.key for d in server.descriptions.by_index.values()})
             return f.Inherited()
         case f.HandOver():
             server.guest_locks.from_mount()
+            server.kept_writers.from_mount([file for mount in server.mounts() for file in list(mount.handles.files.values())])
             return f.HandedOver()
         case f.Arrived():
             server.guest_locks.commit_move()
+            server.kept_writers.commit_move()
             return f.ArrivalKnown()
         case f.GivenUp():
+            server.kept_writers.abort_move()
             return f.LocksBack(lost=server.guest_locks.abort_move())
         case f.AskRefused(files=files):
             return f.Refused(files=refused(server, [(str(path), int(needs)) for path, needs in files]))

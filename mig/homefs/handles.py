@@ -37,6 +37,7 @@ class OpenFile:
     split: tuple[int, int] | None = None  # where an append that the host may have split ended, there and at home
     inherited: int = -1  # a descriptor, not ours to close, of the description that the guest shares with processes at home
     is_lent: bool = False  # parts of the guest have the description of ``fd`` too, so it cannot stand for one process
+    is_kept: bool = False  # the guest has moved on, and a duplicate outlives this handle: mig.homefs.special.kept_writers
     no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 
     def duplicate(self) -> int:

@@ -53,6 +53,7 @@ from mig.homefs.special.appends import AppendLayer
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
+from mig.homefs.special.kept_writers import KeptWriters
 from mig.homefs.special.mount_flags import MountFlagLayer
 from mig.homefs.special.mount_points import MountPointLayer
 from mig.homefs.special.name_caches import NameCacheLayer
@@ -94,6 +95,7 @@ class SharedState(Protocol):
     unwritten: WritebackErrors
     guest_locks: GuestLocks
     descriptions: Descriptions
+    kept_writers: KeptWriters
     services: ServiceFiles
     own_pipes: set[Key]
     database_origins: Origins
@@ -143,7 +145,7 @@ class Mount:
         self.proxies = SocketProxies(server.services, server.offer, is_connecting, warn, is_replica=server.is_partial)
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
-            self.in_order, self.proxies, server.database_origins, warn, server.ask_caller,
+            self.in_order, self.proxies, server.database_origins, warn, server.ask_caller, server.kept_writers.on_close,
         )  # fmt: skip
         self.expiry = Expiry(self.name, self.operations, self.invalidator)
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)

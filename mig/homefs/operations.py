@@ -65,10 +65,12 @@ class Operations(NameOperations):
         origins: Origins,
         warn: Callable[[str], None],
         ask: AskCaller,
+        on_close: Callable[[OpenFile], None],
     ) -> None:
         super().__init__(nodes, synthetic, in_order, offered, warn)
         self.handles, self.locks, self._mapped = handles, locks, mapped
         self._sharing, self._invalidate, self._is_cached = sharing, drop, kept
+        self._on_close = on_close
         self._ahead: dict[int, Version | None] = {}
         self.databases = Databases(origins, self.arrival, warn)
         self._getcpu_files = GetcpuFiles(self.arrival, ask, in_order)
@@ -421,6 +423,8 @@ class Operations(NameOperations):
         if (f := self.handles.files.get(number)) is not None and self._sharing.is_remote(f.key):
             with contextlib.suppress(OSError):  # no descriptor is left; the file must be closed all the same
                 self._write_to_server(f)  # a mapping outlasts the last FLUSH
+        if f is not None:
+            self._on_close(f)
         self.locks.release(number)
         node = self.nodes.by_id.get(node_id)
         if node is not None and node.has_timestamps and self._sharing.cache_mode(node.key) is CacheMode.ALONE:

@@ -41,6 +41,7 @@ from mig.homefs.mount_rights import MountRights
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import databases, unlinked
 from mig.homefs.special.file_offsets import Descriptions
+from mig.homefs.special.kept_writers import KeptWriters
 from mig.homefs.special.programs import RunningPrograms
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, no_proxies
 from mig.homefs.special.socket_names import SavedSockets
@@ -96,7 +97,7 @@ class HomeServer:
         self.held = OriginalFiles()
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
-        self.names = SavedSockets()
+        self.names, self.kept_writers = SavedSockets(), KeptWriters()
         self.listener = listener = listener or NullListener()
         self.guest_locks = GuestLocks(listener.warn)
         self.database_origins: databases.Origins = {}
@@ -314,6 +315,7 @@ class HomeServer:
 
     def park(self) -> bool:
         """Release everything of a guest that has exited, except its one mount (:meth:`Mount.park`).  Returns whether that succeeded."""
+        self.kept_writers.release_all()
         mounts = self.mounts()
         if len(mounts) != 1 or not self.host_cache.opens or self.host_cache.is_logged or self.unwritten.why or not mounts[0].park():
             return False
@@ -438,6 +440,7 @@ class HomeServer:
         """End all mounts; their threads release what they hold."""
         for m in self.mounts():
             m.shut_down()
+        self.kept_writers.release_all()
         self.undo_log.close()
         self.access_log.close()
         self.sharing.end()
