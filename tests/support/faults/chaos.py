@@ -146,6 +146,8 @@ class Chaos:
             except BlockingIOError:
                 return False
             fcntl.flock(f, fcntl.LOCK_UN)
+        if job.first_pid in self._no_locks:  # its helper was killed between the first check and the probe
+            return False
         if self._rounds(job.directory) in (0, ROUNDS):  # it had not taken it yet, perhaps once more, or had ended
             return False
         end, is_saved = time.monotonic() + PATIENCE, re.search(SAVED, self._agent_log(job.first_pid))
