@@ -114,6 +114,20 @@ def test_the_guest_goes_on(lab: LabUnderTest, ill: Illness, node: str) -> None:
         assert f"on {node}, a helper has had an error (too many files are open)" in said["child"]
 
 
+@pytest.mark.parametrize(("spare",), some([(1,), (2,), (3,), (4,)], (1,)))
+@pytest.mark.thorough
+def test_a_connection_to_a_service_waits_for_the_rest_of_its_descriptors(lab: LabUnderTest, spare: int) -> None:
+    with servant(lab) as at_home, servant(lab) as guest:
+        expression = activities(lab, at_home)["service"].expression
+        guest.do(PRELUDE)
+        guest.move("n2")
+        assert guest.ask(expression) == b"served"
+        with no_descriptors(lab, HOME, but=spare):
+            guest.begin(expression)
+            time.sleep(ILL_S)
+        assert guest.answer() == b"served"
+
+
 @pytest.mark.thorough
 def test_a_root_that_exits_before_its_child_gets_the_warning(lab: LabUnderTest) -> None:
     with servant(lab) as guest:

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
 """Seconds between attempts to bind a placeholder for a name or port that the guest is using itself."""
-_POLL_S = 0.002
+_POLL_S, _RECONNECT_S = 0.002, 0.2
 ServiceId = int | Name
 """Identifies a service: the number under which home offered its socket file, or its abstract name."""
 Connect = Callable[..., Awaitable[socket.socket]]
@@ -188,6 +188,17 @@ class Services:
         for key, (service, uid) in found.items():
             await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), service, uid, key)
 
+    async def _connect_home(self, **hello: object) -> socket.socket:
+        """Connect to the agent, with retries while that is short of descriptors. The guest would read a failure as an empty reply."""
+        deadline = time.monotonic() + timeouts.AGENT() / 2  # within the timeout of finish()
+        while True:
+            try:
+                return await self._connect(**hello)
+            except (OSError, EOFError):
+                if time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(_RECONNECT_S)
+
     async def _adopt(self, end: socket.socket, service: ServiceId, uid: int, key: str, *, bound: bool = False) -> int | None:
         """Connect ``end`` to the service as user ``uid`` and return the new external's ID. On failure, close ``end`` and return None.
 
@@ -196,7 +207,7 @@ class Services:
         named = {"name": service.name} if isinstance(service, Name) else {"number": service}
         connection = None
         try:
-            connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid, named=bound or None)
+            connection = await self._connect_home(kind="service", **named, type=int(end.type), uid=uid, named=bound or None)
             reached = Reached.from_map(await wire.arecv(connection))
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, service, e or type(e).__name__)
