@@ -207,6 +207,8 @@ class Candidates:
         keeper = self.guests.keeper(pid)
         home = keeper.state.home if keeper and keeper.state else self.sampler.info.name
         c = replace(c, home=home, drag=self._guest_io.drag(keeper), dirty=self.mover.targets.measured.dirty)
+        if keeper and keeper.state and keeper.state.is_checkpointed:  # it moves only as a whole, so its finished steps count too
+            c = replace(c, cpu_s=max(c.cpu_s, keeper.state.cpu_s))
         p = self.sampler.table.processes.get(pid)
         if p is None or home != self.sampler.info.name:
             return c
