@@ -140,15 +140,16 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             return f.Inherited()
         case f.HandOver():
             server.guest_locks.from_mount()
-            server.kept_writers.from_mount([file for mount in server.mounts() for file in list(mount.handles.files.values())])
+            server.kept_writers.from_mount(server.open_files())
             return f.HandedOver()
         case f.Arrived():
             server.guest_locks.commit_move()
-            server.kept_writers.commit_move()
+            server.kept_writers.commit_move(server.open_files())
             return f.ArrivalKnown()
         case f.GivenUp():
+            lost = server.guest_locks.abort_move()
             server.kept_writers.abort_move()
-            return f.LocksBack(lost=server.guest_locks.abort_move())
+            return f.LocksBack(lost=lost)
         case f.AskRefused(files=files):
             return f.Refused(files=refused(server, [(str(path), int(needs)) for path, needs in files]))
         case f.LetGo(file=file):
@@ -181,6 +182,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Undo(to=to, directory=directory):
             result = server.undo(to, directory)
             server.guest_locks.on_restart()
+            server.kept_writers.on_restart()
             return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes, warnings=result.doubts or None)
         case f.Park():
             libc.set_name(standby.NAME)

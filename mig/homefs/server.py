@@ -33,6 +33,7 @@ from mig.homefs.coherence.mappings import Ask, Listener, NullListener, never_map
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.credentials import Groups
 from mig.homefs.guest import Guest, Key, OriginalFiles
+from mig.homefs.handles import OpenFile
 from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
@@ -97,8 +98,8 @@ class HomeServer:
         self.held = OriginalFiles()
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
-        self.names, self.kept_writers = SavedSockets(), KeptWriters()
         self.listener = listener = listener or NullListener()
+        self.names, self.kept_writers = SavedSockets(), KeptWriters(partial(listener.warn, unreliable=False))
         self.guest_locks = GuestLocks(listener.warn)
         self.database_origins: databases.Origins = {}
         self.number_owners = NumberOwners()
@@ -214,6 +215,10 @@ class HomeServer:
         """Return the mounts that have a live connection."""
         with self._lock:
             return list(self._mounts.values())
+
+    def open_files(self) -> list[OpenFile]:
+        """Return the open files of all those mounts."""
+        return [file for mount in self.mounts() for file in list(mount.handles.files.values())]
 
     def expire(self, *, heard: bool = True) -> bool:
         """Expire the cached entries and attributes of all mounts (:meth:`Expiry.expire`), and return whether nothing stale is left."""

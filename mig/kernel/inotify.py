@@ -11,7 +11,7 @@ import termios
 from struct import Struct
 from typing import NamedTuple
 
-from mig.kernel import watch_quota
+from mig.kernel import procfs, watch_quota
 from mig.kernel.libc import oserror
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
@@ -19,6 +19,8 @@ IN_ACCESS, IN_CLOSE_WRITE, IN_OPEN, IN_Q_OVERFLOW, IN_IGNORED = 0x1, 0x8, 0x20, 
 IN_CLOSE_NOWRITE, IN_MOVE_SELF, IN_ALL_EVENTS = 0x10, 0x800, 0xFFF
 IN_ONLYDIR, IN_EXCL_UNLINK, IN_MASK_ADD, IN_ISDIR, IN_ONESHOT = 0x1000000, 0x4000000, 0x20000000, 0x40000000, 0x80000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
+TARGET = "anon_inode:inotify"
+"""The link target of an instance's descriptor."""
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
 _BUFFER, _LONGEST = 4096, _EVENT.size + 256
 
@@ -31,6 +33,32 @@ class Event(NamedTuple):
     watch: int
     mask: int
     name: bytes
+
+
+class Watch(NamedTuple):
+    """A watch as fdinfo shows it. ``device`` is the superblock's, and ``handle`` the file handle of type ``handle_type``."""
+
+    number: int
+    device: int
+    inode: int
+    mask: int
+    handle_type: int
+    handle: bytes
+
+
+def watches(pid: int, fd: int) -> list[Watch]:
+    """Return the watches of a process's inotify instance; none if that is gone."""
+    try:
+        lines = procfs.descriptor(pid, fd).extra.get("inotify wd", [])
+    except ProcessLookupError:
+        return []
+    found = []
+    for line in lines:
+        fields = dict(word.split(":") for word in f"wd:{line}".split())
+        number, sdev, inode, mask, kind = (int(fields.get(name, "0"), 16) for name in ("wd", "sdev", "ino", "mask", "fhandle-type"))
+        device, handle = os.makedev(sdev >> 20, sdev & 0xFFFFF), bytes.fromhex(fields.get("f_handle", ""))
+        found.append(Watch(number, device, inode, mask & IN_ALL_EVENTS, kind, handle))
+    return found
 
 
 class Watcher:

@@ -161,7 +161,7 @@ class WatchMonitor:
         """Return the guest's watches on home's files, and warn of any watch that has come and gone since the last scan."""
         began = time.thread_time()
         added = self._unseen | self._take_added()
-        instances = [(pid, fd) for pid, its in procfs.targets(pids()).items() for fd, to in its.items() if to == "anon_inode:inotify"]
+        instances = [(pid, fd) for pid, its in procfs.targets(pids()).items() for fd, to in its.items() if to == inotify.TARGET]
         found = [entry for pid, fd in instances for entry in _watches(pid, fd)]
         self._cpu_s = time.thread_time() - began
         seen = {(w.pid, w.wd) for _, w in found}
@@ -252,16 +252,10 @@ def _replay(root: str, handle: bytes, name: bytes, events: int) -> None:
 
 def _watches(pid: int, fd: int) -> Iterator[tuple[int, Watch]]:
     """Yield the watches of an inotify instance, each with its file's device. The node is valid only for a file of home."""
-    lines = []
-    with contextlib.suppress(ProcessLookupError):
-        lines = procfs.descriptor(pid, fd).extra.get("inotify wd", [])
-    for line in lines:
-        fields = dict(word.split(":") for word in f"wd:{line}".split())
-        sdev, mask = int(fields["sdev"], 16), int(fields["mask"], 16) & inotify.IN_ALL_EVENTS
-        data = bytes.fromhex(fields.get("f_handle", ""))
-        high, low = struct.unpack_from("=II", data.ljust(8, b"\0"))  # see fuse_encode_fh
-        handle = struct.pack("=Ii", len(data), int(fields.get("fhandle-type", "0"), 16)) + data
-        yield os.makedev(sdev >> 20, sdev & 0xFFFFF), Watch(pid, fd, int(fields["wd"], 16), high << 32 | low, mask, handle)
+    for watch in inotify.watches(pid, fd):
+        high, low = struct.unpack_from("=II", watch.handle.ljust(8, b"\0"))  # see fuse_encode_fh
+        handle = struct.pack("=Ii", len(watch.handle), watch.handle_type) + watch.handle
+        yield watch.device, Watch(pid, fd, watch.number, high << 32 | low, watch.mask, handle)
 
 
 def _missed(root: str) -> Iterator[Missed]:

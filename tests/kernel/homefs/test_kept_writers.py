@@ -13,7 +13,7 @@ from mig.kernel import filelocks
 @pytest.mark.parametrize("source", ["home", "mount"])
 @pytest.mark.parametrize("is_aborted", [False, True])
 def test_a_lock_ends_with_the_close_of_its_file(tmp_path, source, is_aborted):
-    kept, fd = KeptWriters(), os.open(tmp_path / "file", os.O_RDWR | os.O_CREAT)
+    kept, fd = KeptWriters(pytest.fail), os.open(tmp_path / "file", os.O_RDWR | os.O_CREAT)
     st = os.fstat(fd)
     if not is_aborted:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -21,7 +21,7 @@ def test_a_lock_ends_with_the_close_of_its_file(tmp_path, source, is_aborted):
         kept.from_home([os.getpid()], but=())
     else:
         kept.from_mount([OpenFile(fd, 2, os.O_RDWR, 1, (st.st_dev, st.st_ino))])
-    kept.abort_move() if is_aborted else kept.commit_move()
+    kept.abort_move() if is_aborted else kept.commit_move([])
     fcntl.flock(fd, fcntl.LOCK_EX)
     os.close(fd)
     with open(tmp_path / "file") as other:
