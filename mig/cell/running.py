@@ -165,6 +165,7 @@ class RunningKeeper(ReportingKeeper):
     async def _finish_arrival(self) -> None:
         """Once the guest has all its memory, return the helpers to normal priority and delete the images, which take as much again."""
         await self.memory.wait(0)
+        self.tracers.cores.close()
         with contextlib.suppress(OSError):  # the cell has ended
             priority.group_ordinary(self.prepared.cell.own_cgroup.procs())
         if self.request.start is None:

@@ -17,6 +17,7 @@ from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.cpu_confinement import CpuConfinement
 from mig.cell.resources.directory_locks import DirectoryLocks
+from mig.cell.resources.incomplete_cores import IncompleteCores
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
 from mig.cell.resources.native_builds import NativeBuilds
 from mig.cell.resources.offset_queries import OffsetQueries
@@ -50,6 +51,7 @@ class Tracers:
         self.cpus = CpuConfinement(node)
         self.opens = PendingOpens()
         self.polls = MissedPolls()
+        self.cores = IncompleteCores(node)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: DeathSignals | None = None
@@ -76,6 +78,7 @@ class Tracers:
         watch_processes = partial(self._calls.watch_processes, cgroup, proc, own, is_in_proc=facts.is_in_proc)
         if request.start is None:
             watch_processes()
+            self.cores.start(cgroup, on_failure)
         else:
             self._watch_processes, children.on_forks = watch_processes, self._calls.note_forks
         self._calls.watch_tables(cgroup, sockets=request.kind == "remote")
@@ -159,7 +162,7 @@ class Tracers:
     def take_warnings(self) -> list[str]:
         """Return the warnings that have become due. Each is returned once."""
         seeks = map(ioctls.describe_missed_seek, self.stale_offsets.take())
-        others = self.stale_appends, self.size_limits, self.parent_exit, self.polls, self.native_builds
+        others = self.stale_appends, self.size_limits, self.parent_exit, self.polls, self.native_builds, self.cores
         return [*self._calls.take(), *seeks, *(warning for tracer in others for warning in tracer.take())]
 
     def close(self) -> None:
@@ -167,6 +170,6 @@ class Tracers:
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
-        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds):
+        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds, self.cores):
             if tracer is not None:
                 tracer.close()
