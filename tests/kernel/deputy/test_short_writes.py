@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
-import mmap
 import os
 import select
 import socket
@@ -15,7 +13,6 @@ import subprocess
 import termios
 import threading
 import tty
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -28,64 +25,13 @@ from mig.deputy import short_writes
 from mig.deputy.transfer_ends import MAX_PIPE_SIZE
 from mig.errors import CannotMove, MoveFailed
 from mig.inspect import sandbox
-from mig.kernel import portable, procfs, uffd
+from mig.kernel import procfs
 from mig.memory import inject, injection_notes
+from tests.support.kernel.blocked_writes import blocked, connection, data, no_earlier_losses, pipe, read, writer
 from tests.support.kernel.deputy_lab import Start, Target, built, start
 from tests.support.waiting import until
 
-__all__ = ["built", "start"]
-
-WRITER = """
-import ctypes, fcntl, os, socket, sys, termios
-w, how, n = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-data = bytes(i * 7 % 251 for i in range(n))
-parts = [data[:70001], b"", data[70001:]]
-if how == "/dev/tty":
-    os.setsid()
-    fcntl.ioctl(w, termios.TIOCSCTTY, 0)
-    os.dup2(os.open(how, os.O_WRONLY), w)
-s = socket.socket(fileno=w) if how.startswith("send") else None
-if how == "no_new_privs":
-    ctypes.CDLL(None).prctl(38, 1, 0, 0, 0)
-os.setuid(1000)
-print("up", flush=True)
-calls = {"writev": lambda: os.writev(w, parts), "send": lambda: s.send(data), "sendmsg": lambda: s.sendmsg(parts)}
-print(calls.get(how, lambda: os.write(w, data))(), flush=True)
-"""
-
-
-def data(n: int) -> bytes:
-    return bytes(i * 7 % 251 for i in range(n))
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_losses() -> None:
-    losses.take()
-
-
-@pytest.fixture
-def pipe() -> Iterator[tuple[int, int]]:
-    r, w = os.pipe()
-    yield r, w
-    os.close(r)
-
-
-def writer(start: Start, pipe: tuple[int, int], how: str, n: int) -> Target:
-    """One that waits in its write, of which the pipe holds the beginning."""
-    w = pipe[1]
-    t = start(WRITER, str(w), how, str(n), pass_fds=[w])
-    os.close(w)
-    until(lambda: (c := procfs.syscall(t.pid, t.pid)) is not None and c.nr in (1, 20, 44, 46) and c.args[0] == w, "in its write")
-    return t
-
-
-def read(r: int, n: int = 1 << 30) -> bytes:
-    """Up to ``n`` bytes, or all until the writer has ended."""
-    out = bytearray()
-    while len(out) < n and (piece := os.read(r, min(n - len(out), 1 << 16))):
-        out += piece
-    return bytes(out)
-
+__all__ = ["built", "no_earlier_losses", "pipe", "start"]
 
 @pytest.mark.parametrize("how", ["write", "writev"])
 def test_what_a_pipe_can_have_room_for_is_written_at_once(start: Start, pipe: tuple[int, int], how: str) -> None:
@@ -199,17 +145,6 @@ def test_a_move_is_refused_rather_than_cut_a_large_write_short(start: Start, pip
     assert got == [data(3_000_000)]
 
 
-def connection(kind: str) -> tuple[socket.socket, socket.socket]:
-    """The receiving and the sending end, with small buffers."""
-    if kind == "unix":
-        return socket.socketpair()
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
-        sending = socket.create_connection(listener.getsockname())
-        sending.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
-        return listener.accept()[0], sending
-
-
 @pytest.mark.parametrize(("kind", "how"), [("tcp", "write"), ("tcp", "send"), ("unix", "sendmsg")])
 def test_a_write_to_a_stalled_socket_is_completed(start: Start, kind: str, how: str) -> None:
     r, w = connection(kind)
@@ -307,10 +242,6 @@ def test_a_read_of_random_bytes_is_repeated(start: Start, pipe: tuple[int, int])
     assert t.line() == str(4 << 20)
 
 
-def blocked(t: Target, nr: int) -> None:
-    until(lambda: (c := procfs.syscall(t.pid, t.pid)) is not None and c.nr == nr, "in its call")
-
-
 @pytest.mark.thorough
 def test_a_write_is_completed_although_the_move_is_cancelled(start: Start, pipe: tuple[int, int]) -> None:
     t = writer(start, pipe, "write", 3_000_000)
@@ -334,113 +265,6 @@ def test_the_probe_for_a_sandbox_cuts_no_write_short(start: Start, pipe: tuple[i
     found = sandbox.shut_in(t.pid, procfs.status(t.pid))
     assert len(read(pipe[0])) == size
     assert found == ("" if checked else sandbox.BY[sandbox.WRITES])
-
-
-COPIER = """
-import ctypes, fcntl, os, signal, sys
-how, n = sys.argv[1], int(sys.argv[2])
-file, (r, w) = os.open(sys.argv[3], os.O_RDONLY), os.pipe()
-fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 20)
-os.write(w, os.pread(file, 900_000, 0))
-os.setuid(1000)
-print("up", flush=True)
-calls = {"offset": lambda: os.sendfile(0, file, 0, n), "position": lambda: os.sendfile(0, file, None, n)}
-print(calls.get(how, lambda: os.splice(r, 0, n))(), *signal.pthread_sigmask(signal.SIG_BLOCK, []), flush=True)
-"""
-
-
-@pytest.mark.parametrize(("kind", "how", "n"), [("tcp", "offset", 800_000), ("unix", "position", 1 << 30), ("tcp", "splice", 1 << 20)])
-def test_sendfile_and_splice_to_a_stalled_socket_are_completed(start: Start, tmp_path: Path, kind: str, how: str, n: int) -> None:
-    (tmp_path / "file").write_bytes(data(900_000))
-    r, w = connection(kind)
-    with r, w:
-        t = start(COPIER, how, str(n), str(tmp_path / "file"), stdin=w)
-        blocked(t, 275 if how == "splice" else 40)
-        asyncio.run(short_writes.freeze(t.group, timeout=120))
-        assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
-        t.group.thaw()
-        n = min(n, 900_000)
-        assert t.line() == str(n)
-        assert read(r.fileno(), n) == data(n)
-
-
-@pytest.mark.thorough
-def test_a_sendfile_that_nobody_reads_is_refused_or_tells_what_it_has_sent(start: Start, tmp_path: Path) -> None:
-    (tmp_path / "file").write_bytes(content := os.urandom(8 << 20))
-    r, w = connection("unix")
-    with r:
-        with w:
-            t = start(COPIER, "position", str(len(content)), str(tmp_path / "file"), stdin=w)
-        blocked(t, 40)
-        with pytest.raises(CannotMove, match=f"sends {len(content)} bytes to a socket"):
-            asyncio.run(short_writes.wait_for_large([t.pid], timeout=0.05))
-        with pytest.raises(short_writes.CutShort) as cut:
-            asyncio.run(short_writes.freeze(t.group, timeout=0.1))
-        t.group.thaw()
-        count = int(t.line())
-        assert f"returned {count}," in cut.value.message and read(r.fileno()) == content[:count]
-
-
-FILE_COPIER = """
-import os, select, sys
-source, sink, counts = os.memfd_create("source"), os.memfd_create("sink"), set()
-os.write(source, content := os.urandom(1 << 16) * 256)
-print("up", flush=True)
-while not select.select([0], [], [], 0)[0] or not counts:
-    os.ftruncate(sink, os.lseek(sink, 0, os.SEEK_SET))
-    counts.add(os.sendfile(sink, source, 0, 16 << 20) if sys.argv[1] == "sendfile" else os.copy_file_range(source, sink, 16 << 20, 0))
-print(*counts, os.pread(sink, 32 << 20, 0) == content, flush=True)
-"""
-
-
-@pytest.mark.parametrize("how", ["sendfile", "copy_file_range"])
-@pytest.mark.thorough
-def test_a_copy_between_files_is_completed(start: Start, pipe: tuple[int, int], how: str) -> None:
-    t = start(command=["/usr/bin/python3", "-c", FILE_COPIER, how], stdin=pipe[0])
-    for _ in range(10):
-        used = procfs.cpu_s(t.pid)
-        until(lambda used=used: procfs.cpu_s(t.pid) > used, "it copies")
-        asyncio.run(short_writes.freeze(t.group))
-        t.group.thaw()
-    os.close(pipe[1])
-    assert t.line() == f"{16 << 20} True"
-
-
-MESSAGES = """
-import ctypes, struct, sys
-count, size = map(int, sys.argv[1:])
-buffers = [ctypes.create_string_buffer(b"%d" % i, size) for i in range(count)]
-vectors = [ctypes.create_string_buffer(struct.pack("QQ", ctypes.addressof(b), size)) for b in buffers]
-headers = ctypes.create_string_buffer(b"".join(struct.pack("16xQQ32x", ctypes.addressof(v), 1) for v in vectors))
-print("up", flush=True)
-print(ctypes.CDLL(None).sendmmsg(0, headers, count, 0), flush=True)
-"""
-
-
-@pytest.mark.thorough
-def test_sendmmsg_is_completed(start: Start) -> None:
-    r, w = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with r, ThreadPoolExecutor(1) as other:
-        with w:
-            t = start(MESSAGES, "1000", "4096", stdin=w)
-        blocked(t, 307)
-        t.group.freeze()  # before the reader begins
-        got = other.submit(lambda: [int(m.rstrip(b"\0")) for m in iter(lambda: r.recv(4096), b"")])
-        try:
-            asyncio.run(short_writes.freeze(t.group, timeout=120))
-        finally:
-            t.group.thaw()
-        assert t.line() == "1000" and got.result() == list(range(1000))
-
-
-@pytest.mark.thorough
-def test_a_message_that_sendmmsg_has_sent_in_part_is_reported(start: Start) -> None:
-    r, w = connection("unix")
-    with r, w:
-        t = start(MESSAGES, "1", "900000", stdin=w)
-        blocked(t, 307)
-        with pytest.raises(short_writes.CutShort):
-            asyncio.run(short_writes.freeze(t.group, timeout=0.05))
 
 
 TCP_INQ = 36
@@ -500,50 +324,6 @@ def test_a_write_is_completed_when_a_lease_is_renewed(start: Start, pipe: tuple[
     asyncio.run(pause())
     assert t.line() == "500000"
     assert read(pipe[0]) == data(500_000)
-
-
-@contextlib.contextmanager
-def inode_locked(fd: int) -> Iterator[None]:
-    """Keep other writers of the file in state D, by a write whose buffer waits for a userfaultfd."""
-    with mmap.mmap(-1, uffd.PAGE, mmap.MAP_PRIVATE) as page, ThreadPoolExecutor(1) as other:
-        address = ctypes.addressof(ctypes.c_char.from_buffer(page))
-        faults = ctypes.CDLL(None).syscall(323, os.O_CLOEXEC)  # userfaultfd
-        try:
-            fcntl.ioctl(faults, uffd.UFFDIO_API, struct.pack("QQQ", uffd.UFFD_API, 0, 0))
-            fcntl.ioctl(faults, uffd.UFFDIO_REGISTER, struct.pack("QQQQ", address, uffd.PAGE, uffd.UFFDIO_REGISTER_MODE_MISSING, 0))
-            written = other.submit(os.pwrite, fd, page, 0)
-            os.read(faults, uffd.MESSAGE)
-            yield
-        finally:
-            os.close(faults)
-        assert written.result() == uffd.PAGE
-
-
-SENDER = """
-import os
-os.write(source := os.memfd_create("source"), os.urandom(4 << 20))
-print("up", flush=True)
-print(os.sendfile(0, source, 0, 4 << 20), os.pread(0, 8 << 20, 0) == os.pread(source, 8 << 20, 0), flush=True)
-"""
-
-
-def test_a_sendfile_that_still_waits_for_its_file_is_completed_when_a_lease_is_renewed(start: Start) -> None:
-    """A guest's calls wait like this while its home is unreachable."""
-
-    async def pause(sink: int) -> Target:
-        with inode_locked(sink):
-            t = start(command=["/usr/bin/python3", "-c", SENDER], stdin=sink)
-            blocked(t, 40)
-            lease = Lease(t.group, 0, lambda: False)
-            for lease.paused in (True, False):
-                lease.enforce()
-        until(lambda: lease.enforce() or not lease.is_frozen, "the guest is resumed")
-        await short_writes.wait_for_background()
-        return t
-
-    with open(portable.memfd_create("sink"), "rb") as sink:
-        assert asyncio.run(pause(sink.fileno())).line() == f"{4 << 20} True"
-    assert losses.take() == []
 
 
 @pytest.mark.thorough
