@@ -210,6 +210,7 @@ class Keeper(RunningKeeper):
             case cell_network.Datagram(packet=packet):
                 self.network.deliver(packet)
             case cell_network.InUse(taken=taken):
+                self.tracers.denied_ipc.follow(taken)
                 for what in self.ipc.have(taken):
                     self._tasks.spawn(self.tell_agent(home.Duplicated(what=what)))
                 self.services.follow(self.network.placeholders, taken)

@@ -164,7 +164,7 @@ class PreparingKeeper(KeeperBase):
             namespace.close()
         if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
             self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
-        self.ipc = IpcPlaceholders(self.prepared.cell.init_pid if self.mode == "remote" else 0, self.work)
+        self.ipc = IpcPlaceholders(self.prepared.cell.init_pid if self.mode == "remote" else 0, self.work, self.prepared.device)
         self.ipc.have(self.request.taken or Taken())
         if self._to_network is not None:
             self._network.carry(self._to_network)

@@ -71,7 +71,9 @@ class ReportingKeeper(DestinationKeeper):
         notices += [home.Notice(kind="network", text=warning, prints=True) for warning in self.network.take_warnings()]
         if not self.held:  # CRIU changes the registers
             self.tracers.opens.check()
-        self.doubts += losses.take(self.node.name) + self.proxies.take_losses(self.node.name)
+        self.doubts += losses.take(self.node.name) + self.proxies.take_losses(self.node.name) + self.tracers.denied_ipc.take()
+        for what in self.ipc.take_used():
+            self.doubts.append(f"on {self.node.name} it has used an empty placeholder for {what} of its home; run it at home (mosrun -h)")
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         barriers = self.proxies.order, self.pid_barrier

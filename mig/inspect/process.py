@@ -7,6 +7,7 @@ import errno
 import fcntl
 import mmap
 import os
+import re
 import stat
 import struct
 
@@ -80,6 +81,7 @@ def _inside(base: Member, pid: int, ppid: int, *, guest: bool, diag: sockets.Uni
             "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
             "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
             "lone_thread": lone_thread(pid) if base.threads > 1 else 0,
+            "fake_root": _fake_root(pid),
             "exe": exe,
             "exe_ghost": ghost,
             "exe_set_id": set_id,
@@ -206,6 +208,11 @@ def _program(pid: int) -> tuple[str, int, int, bool]:
             raise
         return "", 0, 64, False  # a guest from elsewhere, that ends as its home's files are gone
     return exe.removesuffix(" (deleted)"), ghost, bits, bool(s.st_mode & SET_ID)
+
+
+def _fake_root(pid: int) -> str:
+    preloaded = next((entry for entry in procfs.environment(pid) if entry.startswith(b"LD_PRELOAD=")), b"")
+    return next((name for name in ("fakeroot", "pseudo") if re.search(rb"[=/: ]lib%s[-.]" % name.encode(), preloaded)), "")
 
 
 def _role(pid: int, exe: str, comm: str) -> str:

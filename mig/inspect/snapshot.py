@@ -119,6 +119,7 @@ class Member:
     cwd_set_id: bool = False  # it is deleted and set-group-ID
     files: tuple[OpenFile, ...] = ()
     mappings: tuple[Mapping, ...] = ()
+    fake_root: str = ""  # "fakeroot" or "pseudo", if it preloads that library
     lacks_vdso: bool = False  # it has unmapped the vDSO's code, but not its data
 
 

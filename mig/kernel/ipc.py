@@ -14,6 +14,8 @@ from mig.kernel.fullio import write_all
 KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
 MOST = 4096
 """Maximum number of objects of each kind that :func:`objects` and :func:`queues` list."""
+ANY_ID = -1
+"""The number by which :func:`reserve` leaves the ID to the kernel."""
 _IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
 _CREATE = 0o3000  # IPC_CREAT | IPC_EXCL
 _RMID, _GETPID = 0, 11
@@ -34,6 +36,11 @@ def rows(kind: str) -> Iterator[dict[str, int]]:
 def objects() -> list[tuple[str, int, int]]:
     """Return the kind, key and ID of each System V object."""
     return [(kind, row["key"], row["id"]) for kind in KINDS for row in list(rows(kind))[:MOST]]
+
+
+def key_on(key: int, device: int) -> int:
+    """Return what ftok(3) gives instead of ``key`` if the file has this device number."""
+    return key & ~0xFF0000 | (device & 0xFF) << 16
 
 
 def is_placeholder(row: dict[str, int]) -> bool:
@@ -82,7 +89,8 @@ def reserve(kind: str, key: int, number: int, settings: int) -> int:
     """
     if key and _get(kind, key, 0, 0) >= 0:  # first: the next number cannot be unset, and the guest's next object would get it
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-    _set_next(kind, number, settings)
+    if number != ANY_ID:
+        _set_next(kind, number, settings)
     if (made := _get(kind, key, 1, _CREATE)) < 0:
         libc.oserror(f"{kind}get")
     return made

@@ -45,6 +45,46 @@ def test_homes_objects_are_refused_to_a_guest(lab: Any) -> None:
         assert s.ask("get(72)") == [errno.EACCES] * 4
         s.move("home")
         assert s.ask("libc.semctl(number, 0, 12)") == 1
+        assert s.end() == os.EX_IOERR
+        assert s.last_words().count("on n2 it was denied") == 4
+
+
+@pytest.mark.parametrize("uid", [1000, 0])
+def test_a_key_from_ftok_leads_to_homes_object(lab: Any, uid: int) -> None:
+    """The file has another device number on a host, and the guest would get a semaphore of its own."""
+    lock = "error(number := libc.semget(libc.ftok(b'/etc/passwd', 73), 1, 0o1600))"
+    with servant(lab, uid) as other, servant(lab, uid) as s:
+        for who in (s, other):
+            who.do(CALLS)
+        other.do(f"assert not {lock}; libc.semctl(number, 0, 16, 1)")  # SETVAL
+        try:
+            s.move("n2")
+            assert s.ask(lock) == (errno.EACCES if uid else 0)
+            s.do("libc.semop(number, (ctypes.c_short * 3)(0, 1, 0), 1)")
+            assert s.end() == os.EX_IOERR
+            assert ("it was denied System V semaphores" if uid else "used an empty placeholder") in s.last_words()
+        finally:
+            other.do("libc.semctl(number, 0, 0)")  # IPC_RMID
+
+
+def test_homes_objects_do_not_concern_a_guest_that_leaves_them_alone(lab: Any) -> None:
+    with servant(lab) as other, servant(lab, 0) as s:
+        other.do(f"{CALLS}\nassert get(71) == [0] * 4")
+        s.move("n2")
+        s.do(CALLS)
+        other.do("time.sleep(1.1); libc.msgctl(libc.msgget(71, 0), 0, None); assert get(71) == [0] * 4; time.sleep(0.5)")  # a later ctime
+        other.do("assert get(72) == [0] * 4")
+        lab.run("n1", "ipcrm -M 71 -S 71 -Q 71; rm /dev/mqueue/71", check=True)
+        lab.wait_for(lambda: s.ask("get(71, create=False), get(72, create=False)") == ([errno.ENOENT] * 4, [0] * 4), "the host follows")
+        assert (s.end(), s.last_words()) == (0, "")
+
+
+@pytest.mark.parametrize("fakeroot", ["fakeroot-sysv", "fakeroot-tcp"])
+def test_a_job_under_fakeroot_sees_the_faked_owners(lab: Any, fakeroot: str) -> None:
+    script = "touch f; chown 7 f; mosrun -N n2 stat -c %u f; rm f"
+    done = lab.run("n1", f"cd $(mktemp -d -p /var/tmp); {fakeroot} sh -c '{script}'; rmdir $PWD", 1000, check=True)
+    assert done.stdout.split() == ["7"]
+    assert "runs under fakeroot" in lab.events("n1", kind="job")[-1]["reason"]
 
 
 @pytest.mark.thorough

@@ -16,6 +16,7 @@ from mig.cell.resources.bindings import BindCalls
 from mig.cell.resources.call_warnings import CallWarnings
 from mig.cell.resources.cpu_clocks import CpuClocks
 from mig.cell.resources.cpu_confinement import CpuConfinement
+from mig.cell.resources.denied_ipc import DeniedIpc
 from mig.cell.resources.directory_locks import DirectoryLocks
 from mig.cell.resources.incomplete_cores import IncompleteCores
 from mig.cell.resources.local_calls import StaleOffsets, record_new_watches
@@ -32,7 +33,7 @@ from mig.criu.process_attrs import Settings
 from mig.homefs import ioctls
 from mig.kernel.tracepoints import Counter, reusing
 from mig.messages.message import Message
-from mig.messages.migration import KeepersRequest
+from mig.messages.migration import KeepersRequest, Taken
 from mig.model import NodeInfo
 from mig.network import reuseport
 from mig.pids.ranges import PidRange, singles
@@ -52,6 +53,7 @@ class Tracers:
         self.opens = PendingOpens()
         self.polls = MissedPolls()
         self.cores = IncompleteCores(node)
+        self.denied_ipc = DeniedIpc(node, self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
         self.parent_death: DeathSignals | None = None
@@ -93,6 +95,7 @@ class Tracers:
                 self.native_builds.start(cgroup, self._calls.search_opens("/proc/cpuinfo"), on_failure)
             if lacking := compatibility.lacking(host, request.home):
                 self._calls.watch_instructions(cgroup, lacking)
+            self.denied_ipc.start(cgroup, request.taken or Taken())
             self._calls.watch_leases(cgroup)
             self._calls.watch_mounts(cgroup)
             self._calls.watch_interfaces(cgroup, request.network)
@@ -170,6 +173,6 @@ class Tracers:
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
-        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds, self.cores):
+        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds, self.cores, self.denied_ipc):
             if tracer is not None:
                 tracer.close()

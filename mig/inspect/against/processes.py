@@ -86,6 +86,11 @@ KINDS = {
         "Landlock rules cannot be read back from the kernel, so a copy would run without them (`xz -dc` 5.8 uses them). A strict seccomp "
         "filter would also stop the deputy, which needs system calls of its own. A limit on user namespaces is not recreated.",
     ),
+    "fake-root": Kind(
+        "{who} runs under {what}, whose file owners and modes are valid only on this node",
+        "run it here, or start the whole session on the other node, as in mosrun -N NODE fakeroot CMD",
+        "Its daemon records them by device number, which changes in a move. The program would silently see the real owners and modes.",
+    ),
     "outside-session": Kind(
         "{who} belongs to a session whose leader is outside of this pid namespace",
         "start it with setsid, or through a shell that a terminal was opened for",
@@ -125,6 +130,8 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     yield from threads(m)
     if m.shut_in and (m.shut_in != "seccomp" or m is scene.root):
         yield Obstacle("sandbox", m, m.shut_in)
+    if m.fake_root:
+        yield Obstacle("fake-root", m, m.fake_root)
     if m.exe_ghost > GHOST_LIMIT:
         yield Obstacle("ghost", m, m.exe, str(m.exe_ghost >> 20))
     if m.sid == 0 and not scene.guest:

@@ -63,6 +63,7 @@ PROCESS = [
     ("deputy", member(role="deputy")),
     ("32-bit", member(bits=32)),
     ("address-space", member(address_space=124 << 40)),
+    ("fake-root", member(fake_root="fakeroot")),
     ("vdso", member(lacks_vdso=True)),
     ("vfork", member(borrows_memory_of="its parent, make (7)")),
     ("sandbox", member(shut_in="Landlock")),

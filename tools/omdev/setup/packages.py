@@ -28,6 +28,7 @@ GROUPS: dict[str, Signs] = {
         "passwd": "useradd",
         "bubblewrap": "bwrap",
         "fish": "fish",
+        "fakeroot": "fakeroot-tcp",
         "groff": "groff",
         "nftables": "nft",
         # a node of the lab is booted by it; on a machine that has another pid 1 it lies there unused
