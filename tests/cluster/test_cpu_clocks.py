@@ -12,7 +12,7 @@ from tests.support.lab.helpers import migrate, servant
 pytestmark = pytest.mark.thorough
 
 WORK = "while time.process_time() < 1.2: sum(range(10000))"
-WARNING = "has read its CPU time, which restarted from zero on n2"
+WARNING = "has read its CPU time, which restarted from zero in a move or restart"
 
 
 def test_an_ignored_reading_is_an_event_and_a_missed_limit_a_warning(lab: Any) -> None:

@@ -123,7 +123,7 @@ class CpuClocks:
         if programs := [self._programs[pid] for pid in sorted(self._readers) if pid in self._programs]:
             self._stop_counting()
             remedy = f"if it reports or depends on that time, run it without moves or checkpoints, or else with {IGNORE}=1"
-            what = f"{programs[0]} has read its CPU time, which restarted from zero on {self._node}"
+            what = f"{programs[0]} has read its CPU time, which restarted from zero in a move or restart"  # printed once for all nodes
             return [Notice(kind="cpu time", text=f"{what}; {remedy}", prints=True)]
         if self._has_reported:
             return []
