@@ -160,3 +160,20 @@ def test_a_job_moves_with_the_child_of_a_process_substitution(lab: Any) -> None:
     lab.run("n1", f"touch {AT}/go", check=True)
     assert move["outcome"] == "arrived", move
     lab.wait_for(lambda: lab.path("n1", f"{AT}/out").read_text() == "ONE\nTWO\n", "the child has written the output")
+
+
+TRACER = """
+import ctypes, os, sys
+ptrace = ctypes.CDLL(None).ptrace
+if not (child := os.fork()):
+    ptrace(0, 0, 0, 0)  # TRACEME
+    os.execvp(sys.argv[1], sys.argv[1:])
+while os.WIFSTOPPED(status := os.waitpid(child, 0)[1]):
+    ptrace(7, child, 0, 0)  # CONT
+sys.exit(os.waitstatus_to_exitcode(status))
+"""
+
+
+def test_a_traced_job_is_refused_with_the_name_of_its_tracer(lab: Any) -> None:
+    done = lab.run("n1", ["/usr/bin/python3", "-c", TRACER, "mosrun", "-N", "n2", "echo", "ran"], USER)
+    assert (done.returncode, done.stdout) == (3, "") and "it is being traced by python3" in done.stderr

@@ -185,6 +185,10 @@ class Jobs:
 
     async def _hold(self, job: Job, to: NodeInfo, lock: TreeLock) -> Awaitable[None]:
         """Attach a holder that freezes ``job`` at its exec, and return the work that moves it then, and releases ``lock``."""
+        with contextlib.suppress(ProcessLookupError):  # the holder reports that
+            if tracer := procfs.status(job.pid).tracer:
+                why = f"it is being traced by {procfs.comm(tracer)} ({tracer}): put mosrun before that command, or use mosrun -h"
+                raise CannotMove("the job cannot be held at its start", reasons=[why])
         group = hierarchies.captured(job.pid)
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
