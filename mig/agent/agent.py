@@ -313,6 +313,8 @@ class Agent:
             case home.Duplicated(what=what) if is_current:
                 why = f"it has made {what} on {g.row.where}, and another program has created the same at home: the two are not shared"
                 self._notify(home.Notice(kind="error", text=f"{why}; run it at home", unreliable=True))
+            case home.Sync():
+                self.resources.disks.request()
             case home.IpcObjects() as report if is_current:
                 for notice in self._ipc_claims.update(report):
                     self._notify(notice)

@@ -279,6 +279,11 @@ class Duplicated(Message, op="duplicated", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class Sync(Message, op="sync", by="the keeper"):
+    """The guest has called sync(2) or syncfs(2), and home has its earlier writes."""
+
+
+@record(frozen=True, kw_only=True)
 class IpcObjects(Message, op="ipc objects", by="the keeper"):
     """The IPC objects with a key or name that the guest has created on its host; sent when the set changes."""
 
@@ -419,7 +424,7 @@ class Look(Message, op="look", by="the agent", answered=(Looked,)):
 NEWS = (
     Ping, AskMayRun, Accepted, Running, Stored, Stats, Speaks, Bound, Stopped, Continued, Shelved, Exit, RootExit, Survivors, Lost,
     Duplicated, IpcObjects, LockedDirectories, AbstractNames, Notice, Memory, departure.Progress, departure.Doubt, departure.Moved,
-    departure.Mark, departure.Saved,
+    departure.Mark, departure.Saved, Sync,
 )  # fmt: skip
 QUESTIONS = (
     departure.Hold, departure.HoldNetwork, departure.LetFinish, departure.Unhold, departure.Expire, departure.AskReplaced,

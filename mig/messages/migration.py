@@ -166,6 +166,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Seconds for which no balancer may move the guest again."""
     survivors: bool | None = None
     """Whether home can serve processes that outlive the guest's root."""
+    syncs: bool | None = None
+    """Whether home knows ``sync``."""
     root_group: int | None = None
     """The process group of the guest's root, if that has exited. The facts then describe one of the other processes."""
     store: bool = False

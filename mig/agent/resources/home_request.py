@@ -51,7 +51,7 @@ class RequestBuilder:
             relatives=self._relatives() or None,
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
-            survivors=True, root_group=None if has_root else g.facts.pgid, lost_parent=g.has_lost_parent or None,
+            survivors=True, syncs=True, root_group=None if has_root else g.facts.pgid, lost_parent=g.has_lost_parent or None,
             limits=cgroups.state(g.pid).limits, cpu_s=g.row.cpu_s,
             devices=None if self._resources.root or g.facts.has_view else devices.names(g.facts),
             mount=files.mount if self.may_stand_by and epoch == 1 and not self.is_checkpointed else None,

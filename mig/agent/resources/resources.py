@@ -16,6 +16,7 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import InputHeld, State
 from mig.agent.resources.closed_locks import ClosedLocks
+from mig.agent.resources.disk_sync import DiskSync
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.fifo_peers import FifoPeers
 from mig.agent.resources.fifos import NamedPipes
@@ -51,7 +52,7 @@ class Resources:
         self.pipes = NamedPipes(self._pipe_opened, self._owner)
         self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed, self._owner)
         self._closed_locks = ClosedLocks(conflicts.ask_closed, self._helpers)
-        self.names = NameClaims()
+        self.names, self.disks = NameClaims(), DiskSync()
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
         self.view: View | None = None

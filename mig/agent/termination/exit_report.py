@@ -64,14 +64,14 @@ class ExitReport:
         if sig in _INTERRUPTS and self._interrupted is not None and not self._interrupted.done():
             self._interrupted.set_result(sig)
 
-    async def flush(self, delivered: Awaitable[None]) -> int:
+    async def flush(self, delivered: Awaitable[None], until: str = "its last output is read") -> int:
         """Wait until the last output is ``delivered``, however slow its reader is. Return the signal that interrupted the wait, or 0."""
         done = asyncio.ensure_future(delivered)
         self._interrupted = asyncio.get_running_loop().create_future()
         either: list[asyncio.Future[int] | asyncio.Future[None]] = [done, self._interrupted]
         try:
             if not (await asyncio.wait(either, timeout=_SHOWN_AFTER_S, return_when=asyncio.FIRST_COMPLETED))[0]:
-                self._guest.stalls.set(Cause.OUTPUT, "it has finished, and waits until its last output is read")
+                self._guest.stalls.set(Cause.OUTPUT, f"it has finished, and waits until {until}")
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             if not done.done():
                 return self._interrupted.result()

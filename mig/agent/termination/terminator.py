@@ -64,6 +64,8 @@ class Terminator:
             is_abandoned = bool(g.facts.semaphores) and os.WIFSIGNALED(status)
             status = await self._report.flush(externals.received() if is_abandoned else externals.finished()) or status
             externals.set_positions(positions)
+            if self._resources.disks.is_used and not os.WIFSIGNALED(status):
+                status = await self._report.flush(self._resources.disks.wait(), "the disks are synced") or status
             if left_behind := self._resources.network.left_behind:
                 await self._report.flush(left_behind.wait(is_killed=os.WIFSIGNALED(status)))
                 left_behind.give_up()

@@ -26,6 +26,7 @@ from mig.cell.resources.pending_opens import PendingOpens
 from mig.cell.resources.restored_mappings import RestoredMappings
 from mig.cell.resources.size_limits import SizeLimits
 from mig.cell.resources.stale_appends import StaleAppends
+from mig.cell.resources.sync_calls import SyncCalls
 from mig.cell.resources.watches import WatchMonitor
 from mig.channels.missed_polls import MissedPolls, is_shared_stdin
 from mig.cpu import compatibility, features, native
@@ -52,7 +53,7 @@ class Tracers:
         self.cpus = CpuConfinement(node)
         self.opens = PendingOpens()
         self.polls = MissedPolls()
-        self.cores = IncompleteCores(node)
+        self.cores, self.syncs = IncompleteCores(node), SyncCalls()
         self.denied_ipc = DeniedIpc(node, self._calls.note_failure)
         self.reuseport_programs: Counter | None = None
         self.probes: PidProbes | None = None
@@ -88,6 +89,7 @@ class Tracers:
         self.cpu_clocks.prepare(cgroup, max(facts.cpu_s, request.cpu_s or 0.0))
         if request.kind == "remote" or request.saves:
             self._calls.watch_birth_times(cgroup, has_older_home=not request.children)
+            self.syncs.start(cgroup, on_failure)
         if request.saves:
             self.reuseport_programs = reuseport.count_attachments(cgroup)
         if request.kind == "remote":
@@ -173,6 +175,6 @@ class Tracers:
         self.stale_appends.close()
         optional = self.reuseport_programs, self.probes, self.parent_death, self.binds, self.watches, self.offset_queries
         always = self._calls, self.parent_exit, self.cpu_clocks, self.stale_offsets, self.size_limits, self.restored_mappings
-        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds, self.cores, self.denied_ipc):
+        for tracer in (*always, *optional, self.directory_locks, self.polls, self.native_builds, self.cores, self.syncs, self.denied_ipc):
             if tracer is not None:
                 tracer.close()

@@ -103,9 +103,8 @@ def read_only(lab: LabUnderTest, node: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def own_disk(lab: LabUnderTest, node: str, image: Path) -> Iterator[Path]:
-    """Checkpoints lie on an ext4 of 300 MB in this file; yields where, as the machine reaches it."""
-    place = f"{STATE}/checkpoints"
+def own_disk(lab: LabUnderTest, node: str, image: Path, place: str = f"{STATE}/checkpoints") -> Iterator[Path]:
+    """Mount an ext4 of 300 MB in this file at ``place``; yields that, as the machine reaches it."""
     subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", image, "300M"], check=True, capture_output=True)
     device = subprocess.run(["losetup", "--find", "--show", image], check=True, capture_output=True, text=True).stdout.strip()
     try:
