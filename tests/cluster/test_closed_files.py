@@ -7,19 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import GUESTS, servant
-
-WATCHER = """
-import ctypes, struct, tempfile
-directory, libc = tempfile.mkdtemp(dir="/var/tmp"), ctypes.CDLL(None)
-events = libc.inotify_init1(os.O_NONBLOCK)
-assert libc.inotify_add_watch(events, directory.encode(), 8) > 0  # IN_CLOSE_WRITE
-def completed():
-    try:
-        data = os.read(events, 4096)
-    except BlockingIOError:
-        return set()
-    return {name.rstrip(b"\\0").decode() for (name,) in struct.iter_unpack("16x16s", data)}
-"""
+from tests.support.lab.hot_folder import WATCHER
 
 
 @pytest.mark.parametrize("route", [("n2",), ("n2", "n3", "home"), pytest.param(("n2", "home", "n3"), marks=pytest.mark.thorough)])

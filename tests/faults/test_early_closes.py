@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.test_closed_files import WATCHER
 from tests.faults.conftest import HOME, Faults
 from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import GUESTS, Servant, servant
+from tests.support.lab.hot_folder import WATCHER
 
 MAPPED = """
 libc, V, L = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_long
