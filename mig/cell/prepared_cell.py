@@ -17,7 +17,7 @@ from mig.cell.namespaces.spec import CellSpec, Placeholders
 from mig.cell.namespaces.start_times import StartTimes, proc_of
 from mig.cell.resources.proxies import Proxies
 from mig.homefs.client import mount, prefetch
-from mig.kernel import cgroup, libc, netlink, procfs
+from mig.kernel import cgroup, netlink, procfs, syscalls
 from mig.model import ProcessFacts
 from mig.os_errors import suppress_unless_shortage
 from mig.pids.ranges import PidRange
@@ -163,7 +163,7 @@ class PreparedCell:
         if self.root:
             fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                libc.syncfs(fd)
+                syscalls.syncfs(fd)
             finally:
                 os.close(fd)
 

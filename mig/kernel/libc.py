@@ -123,7 +123,6 @@ _libc.umount2.argtypes = [ctypes.c_char_p, ctypes.c_int]
 _libc.unshare.argtypes = [ctypes.c_int]
 _libc.setns.argtypes = [ctypes.c_int, ctypes.c_int]
 _libc.prctl.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_ulong, ctypes.c_ulong, ctypes.c_ulong]
-_libc.syncfs.argtypes = [ctypes.c_int]
 _libc.connect.argtypes = [ctypes.c_int, ctypes.c_char_p, ctypes.c_uint]
 _libc.syscall.argtypes = [ctypes.c_long] + [ctypes.c_long] * 6
 _libc.syscall.restype = ctypes.c_long
@@ -403,12 +402,6 @@ def disconnect(fd: int) -> None:
     """Dissolve a socket's association with its peer, by connect(2) to AF_UNSPEC."""
     if _libc.connect(fd, bytes(16), 16) < 0:
         oserror("connect")
-
-
-def syncfs(fd: int) -> None:
-    """Write out the file system that ``fd`` lies on."""
-    if _libc.syncfs(fd) < 0:
-        oserror("syncfs")
 
 
 def process_vm_readv(pid: int, addr: int, n: int) -> bytes:
