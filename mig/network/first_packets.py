@@ -12,7 +12,7 @@ from functools import partial
 from mig.network import lost_datagrams, oversized
 from mig.network.guest_connections import GuestConnections
 from mig.network.guest_ports import GuestPorts
-from mig.network.ports import Local, Question, about
+from mig.network.ports import Local, Question, about, outdated_syns
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet
 from mig.network.rules import Connection
 from mig.network.wiring import Wiring
@@ -99,10 +99,11 @@ class FirstPackets:
             wires.ask.judge(packet, REPEAT if there and self._kept.gets(question) else ACCEPT)
 
     def release(self, wires: Wiring, verdict: int) -> None:
-        """Give all waiting packets this verdict."""
-        waiting, self._waiting = self._waiting, {}
-        for packet in (p for some in waiting.values() for p in some):
-            wires.ask.judge(packet, verdict)
+        """Give all waiting packets this verdict, except repeated SYNs."""
+        waiting, self._waiting = [p for some in self._waiting.values() for p in some], {}
+        outdated = {p.id for p in outdated_syns(waiting)}
+        for packet in waiting:
+            wires.ask.judge(packet, DROP if packet.id in outdated else verdict)
 
     def close(self, wires: Wiring) -> None:
         """Pass on what waits, because it may be another guest's. The rules must be gone, so that nothing follows."""

@@ -10,7 +10,7 @@ from functools import partial
 
 from mig import losses, paths
 from mig.network import datagrams, oversized
-from mig.network.ports import about, transport
+from mig.network.ports import about, outdated_syns, transport
 from mig.network.queue import Packet, Queue
 
 _REPORT_S = 10.0
@@ -18,9 +18,9 @@ _REPORT_S = 10.0
 
 
 def release(queue: Queue, verdict: int, doubt: Callable[[str], None]) -> None:
-    """Release a queue, and send its dropped datagrams again. ``doubt`` takes the message about those that cannot be replaced."""
+    """Release a queue without repeated SYNs, and send its dropped datagrams again. ``doubt`` takes the message about any that are lost."""
     lost: list[Packet] = []
-    queue.release(verdict, partial(replace, lost))
+    queue.release(verdict, partial(replace, lost), outdated_syns)
     report(lost, doubt)
 
 

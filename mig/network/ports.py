@@ -9,7 +9,7 @@ import logging
 import socket
 import struct
 import time
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterable
 from typing import NamedTuple
 
 from mig.kernel import libc
@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 
 Local = tuple[str, int]
 _SO_ATTACH_FILTER, _BPF_RET = 26, 6
+_SYN, _SYN_ACK = 0x02, 0x12
 _EXTENSIONS = (socket.IPPROTO_HOPOPTS, socket.IPPROTO_ROUTING, socket.IPPROTO_FRAGMENT, socket.IPPROTO_DSTOPTS)
 
 
@@ -61,6 +62,23 @@ def about(packet: Packet) -> tuple[str, Local, Local]:
     source = socket.inet_ntop(family, data[at : at + size]), int.from_bytes(data[head : head + 2], "big")
     to = socket.inet_ntop(family, data[at + size : at + 2 * size]), int.from_bytes(data[head + 2 : head + 4], "big")
     return (protocol, source, to) if packet.leaves else (protocol, to, source)
+
+
+def outdated_syns(packets: Iterable[Packet]) -> list[Packet]:
+    """Return those of these queued packets that are a SYN which a later one repeats.
+
+    A restored client answers the SYN-ACKs for its original's SYNs with resets, because of their timestamps. With several of them in
+    flight, a late reset can end the handshake that succeeds.
+    """
+    latest: dict[tuple[str, Local, Local], Packet] = {}
+    outdated = []
+    for packet in packets:
+        protocol, at = transport(packet.data)
+        if protocol == socket.IPPROTO_TCP and packet.data[at + 13 : at + 14] and packet.data[at + 13] & _SYN_ACK == _SYN:
+            if (earlier := latest.get(connection := about(packet))) is not None:
+                outdated.append(earlier)
+            latest[connection] = packet
+    return outdated
 
 
 class ReservedPorts:

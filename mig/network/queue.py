@@ -97,8 +97,11 @@ class Queue:
         if verdict != DROP:
             self._passed[packet.id] = packet
 
-    def release(self, verdict: int, replace: Callable[[Packet], None] = lambda _: None) -> None:
-        """Issue one verdict for all queued packets. Nothing else may read the queue meanwhile.
+    def release(
+        self, verdict: int, replace: Callable[[Packet], None] = lambda _: None,
+        unwanted: Callable[[list[Packet]], list[Packet]] = lambda _: [],
+    ) -> None:  # fmt: skip
+        """Issue one verdict for all queued packets, and drop the ``unwanted`` ones. Nothing else may read the queue meanwhile.
 
         The kernel empties all queues whenever any base chain of any firewall is removed. ``replace`` is first called with each packet
         that was dropped in this way, except in the queue for streams, which TCP retransmits.
@@ -117,6 +120,8 @@ class Queue:
             for one in dropped:
                 replace(one)
             seen = seen[len(dropped) :]
+        for one in unwanted(seen):
+            self._send_verdict(_VERDICT, self.datagrams, DROP, one.id)
         for queue, packet in last.items():
             self._send_verdict(_VERDICT_BATCH, queue, verdict, packet)
 

@@ -227,3 +227,41 @@ def test_a_port_that_is_opened_during_a_move_is_reached(lab, faults, source, nod
         faults.clear(node, point)
         assert moved.result().returncode in (0, 5)  # the answer may come late
         assert guest.ask("thread.join(), errors") == (None, [0])
+
+
+CLIENTS = """
+import socket, threading, time
+def work():
+    while not os.path.exists('now'): time.sleep(0.01)
+    with socket.create_server(('127.0.0.1', 0)) as s, socket.socket() as c:
+        os.makedirs('sent', exist_ok=True), s.settimeout(30), c.settimeout(120)
+        try:
+            c.connect(s.getsockname()), os.makedirs('connected', exist_ok=True), c.send(b'x')
+            with s.accept()[0] as accepted:
+                assert accepted.recv(1) == b'x'
+        except OSError as e:
+            errors.append(repr(e))
+errors, kept, threads = [], socket.socket(), [threading.Thread(target=work) for _ in range(60)]
+[thread.start() for thread in threads]
+"""
+
+
+@pytest.mark.thorough
+def test_connections_to_its_new_ports_wait_for_the_arrival_and_are_not_reset(lab, faults):
+    """A restored client resets the answers to its earlier SYNs, and a late reset would end the handshake that succeeds."""
+    lab.run(HOME, "rm -rf /tmp/new-port; install -d -m 777 /tmp/new-port", check=True)
+    files = lab.path(HOME, "/tmp/new-port")
+    with servant(lab, cwd="/tmp/new-port") as guest, ThreadPoolExecutor(1) as pool:
+        guest.do(CLIENTS)
+        guest.move("n2")
+        faults.set("n2", "before_freeze", "hang")
+        moved = pool.submit(lab.run, HOME, ["migrate", str(guest.pid), "n3"])
+        faults.wait("n2", "before_freeze")
+        (files / "now").touch()
+        lab.wait_for((files / "sent").exists)
+        time.sleep(3.5)  # for several retransmissions
+        has_connected = (files / "connected").exists()
+        faults.clear("n2", "before_freeze")
+        done = moved.result()
+        assert guest.ask("[thread.join() for thread in threads] and errors") == []
+        assert done.returncode == 0 and not has_connected, done.stderr
