@@ -143,7 +143,7 @@ def test_random_changes_are_undone(home: Home, host: Host, log_directory: str, s
     for n in range(3):
         guest.go_on()
         assert guest.line() == "done"
-        host.run("libc.syncfs(os.open('.', os.O_RDONLY))")
+        host.run("from mig.kernel import syscalls; syscalls.syncfs(os.open('.', os.O_RDONLY))")
         pictures.append(picture(f"{home.here}/tree"))
         assert home.ask("mark", number=n, directory=log_directory) == {"op": "marked"}
     guest.go_on()
