@@ -25,12 +25,19 @@ def report(paths: Collection[str], occasion: str, warn: Callable[[str], None]) -
                 inodes.setdefault(inode, []).append((device, path))
     if not inodes:
         return
-    for pid, name, watch in _close_watches():
+    try:
+        watches = list(_close_watches())
+    except OSError as e:  # the end of a move must not fail for this
+        what = f"a program at home may have been told that {escaping.shown(next(iter(paths)))} is complete (IN_CLOSE_WRITE)"
+        warn(f"{occasion}, {what}; the search for it failed ({e.strerror}). Check the programs that watch the job's open files")
+        return
+    for pid, name, watch in watches:
         for device, path in inodes.get(watch.inode, ()):
             if device == watch.device or not (os.major(device) or os.major(watch.device)):  # btrfs and overlayfs show stat another one
                 warn(
                     f"{occasion}, process {pid} ({escaping.shown(name)}) at home may have been told that {escaping.shown(path)} is "
-                    "complete (IN_CLOSE_WRITE), although the job was still writing it. Check what that program has done with the file"
+                    "complete (IN_CLOSE_WRITE), although the job was still writing it. "
+                    "Check what that program has done with it and with the job's other open files"
                 )
                 return
 
