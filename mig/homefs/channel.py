@@ -22,7 +22,7 @@ from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import READS, WRITES, Guest, Key, is_own_file
 from mig.homefs.operations import Operations
 from mig.homefs.replies import ReplySender
-from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, MAKES_NAME, UNLOCKED, Deferred, ErrorWithBody, Request
+from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, MAKES_NAME, UNLOCKED, Deferred, ErrorWithBody, NameTaken, Request
 from mig.kernel import libc
 from mig.kernel.filelocks import F_UNLCK
 
@@ -153,6 +153,8 @@ class Channel:
                 self._home.operations.nodes.end_request()
         except StaleEntryError:
             self._home.restart_lookup(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED, node=r.node)
+        except NameTaken as e:
+            self._in_order(op, uid, r.node, partial(self._answer_late, op, r.unique, began, e.entry))
         except ErrorWithBody as e:
             self._in_order(op, uid, r.node, partial(self._fail_late, r.unique, e.errno or errno.EIO, e.body))
         except OSError as e:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from collections.abc import Callable
 from functools import partial
 
 from mig.homefs import protocol as p
 from mig.homefs.arrival import Arrival
 from mig.homefs.nodes import NodeTable
-from mig.homefs.request import Deferred, InOrder, Request
+from mig.homefs.request import Deferred, InOrder, NameTaken, Request
 from mig.homefs.special import private_mounts
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -77,7 +78,7 @@ class NameOperations:
         name = component(r.body)
         os.symlink(p.name_at(r.body, len(name) + 1), name, dir_fd=(directory := self.nodes.directory(r.node)).fd)
         r.changes = ((directory.key, inotify.IN_CREATE, name),)
-        return self._made(r, name)
+        return self._made(r, name, stat.S_IFLNK)
 
     def mknod(self, r: Request) -> bytes:
         mode, rdev, umask, _ = p.MKNOD_IN.unpack_from(r.body)
@@ -87,7 +88,7 @@ class NameOperations:
         # the thread has an umask of its own: home applies it, or the directory's default ACL instead
         os.umask(umask)
         os.mknod(name, mode, os.makedev(rdev >> 8 & 0xFFF, rdev & 0xFF | rdev >> 12 & 0xFFF00), dir_fd=self.nodes.directory(r.node).fd)
-        return self._made(r, name)
+        return self._made(r, name, stat.S_IFMT(mode))
 
     def is_toolbox(self, node: int) -> bool:
         """Return whether ``node`` is the synthetic directory ``/.cell``, which holds no file of home."""
@@ -99,11 +100,19 @@ class NameOperations:
         os.umask(umask)
         os.mkdir(name, mode, dir_fd=(directory := self.nodes.directory(r.node)).fd)
         r.changes = ((directory.key, inotify.IN_CREATE | inotify.IN_ISDIR, name),)
-        return self._made(r, name)
+        return self._made(r, name, stat.S_IFDIR)
 
-    def _made(self, r: Request, name: bytes) -> bytes:
+    def _made(self, r: Request, name: bytes, file_type: int) -> bytes:
+        """Return the entry of the name that ``r`` has created.  Raises :class:`NameTaken` if that leads to no file of its type."""
         self.nodes.changed(r.node)
-        return self.nodes.lookup(r.node, name)
+        try:
+            entry = self.nodes.lookup(r.node, name)
+        except OSError as e:
+            raise NameTaken(self.nodes.unused_entry(file_type)) from e
+        if stat.S_IFMT(p.mode_of(entry)) != file_type:
+            self.nodes.forget(p.U64.unpack_from(entry)[0], 1)
+            raise NameTaken(self.nodes.unused_entry(file_type))
+        return entry
 
     def unlink(self, r: Request) -> bytes:
         name = component(r.body)
@@ -142,9 +151,10 @@ class NameOperations:
     def link(self, r: Request) -> bytes:
         (old,) = p.U64.unpack_from(r.body)
         name = component(r.body, p.U64.size)
+        file_type = stat.S_IFMT(self.nodes.get(old).passable[0])
         with self.nodes.replacing_attributes(old):
             self.nodes.on_any_mount(old, lambda path: os.link(path, name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True))
-            return self._made(r, name)
+            return self._made(r, name, file_type)
 
 
 def component(body: memoryview, offset: int = 0) -> bytes:

@@ -191,6 +191,12 @@ class NodeTable(CachedMetadata):
             node.lookups += 1
             return self._validity.entry(node, os.stat(node.fd), name_s=0, keep=False)
 
+    def unused_entry(self, file_type: int) -> bytes:
+        """Return an uncacheable entry for a file that is gone.  Any request for its node fails with ``ESTALE``."""
+        with self._lock:
+            node_id, self._next = self._next, self._next + 1
+        return p.ENTRY_OUT.pack(node_id, p.UNKNOWN_BIRTH, 0, 0, 0, 0) + p.ATTR.pack(node_id, *[0] * 8, file_type, *[0] * 6)
+
     def adopt(
         self, fd: int, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True, automount: bool = False
     ) -> bytes:

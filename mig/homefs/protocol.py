@@ -21,7 +21,7 @@ LENGTH_AND_OPCODE = Struct("=II")  # how IN_HEADER begins
 IN_HEADER = Struct("=IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen, padding
 OUT_HEADER = Struct("=IiQ")  # len, error (or notification code), unique (0: notification)
 ATTR = Struct("=6Q10I")  # ino, size, blocks, a/m/ctime, a/m/ctimensec, mode, nlink, uid, gid, rdev, blksize, flags
-_OWNER = 11  # uid in ATTR
+_MODE, _OWNER = 9, 11  # in ATTR
 ATTR_OUT = Struct("=QII")  # attr_valid, attr_valid_nsec, dummy; then ATTR
 ENTRY_OUT = Struct("=QQQQII")  # nodeid, generation, entry_valid, attr_valid, entry_valid_nsec, attr_valid_nsec; then ATTR
 ENTRY_SIZE = ENTRY_OUT.size + ATTR.size
@@ -196,6 +196,11 @@ def name_at(body: memoryview, offset: int = 0) -> bytes:
     """Return the NUL-terminated bytes at ``offset``.  Raises ``ValueError`` if there is no terminator."""
     b = bytes(body[offset:])
     return b[: b.index(0)]
+
+
+def mode_of(entry: bytes) -> int:
+    """Return the ``st_mode`` in a packed entry."""
+    return int(ATTR.unpack_from(entry, ENTRY_OUT.size)[_MODE])
 
 
 def made_by(uid: int, entry: bytes) -> bytes:

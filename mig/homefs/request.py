@@ -32,6 +32,17 @@ class ErrorWithBody(OSError):
         self.body = body
 
 
+class NameTaken(OSError):
+    """A request has created a name, but its lookup has failed, as if another process has renamed, removed or replaced it at once.
+
+    The request succeeds with ``entry``, which has the right file type, an unused node id and no validity.
+    """
+
+    def __init__(self, entry: bytes) -> None:
+        super().__init__(errno.ENOENT, "the new name is gone")
+        self.entry = entry
+
+
 class MissingName(ErrorWithBody, FileNotFoundError):
     """The error of a LOOKUP, whose reply carries the directory's ``listing`` (:mod:`mig.homefs.coherence.listings`)."""
 

@@ -19,6 +19,7 @@ from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import FALLOC_KEEP_SIZE, RENAME_EXCHANGE, Deferred, Operations, Request
+from mig.homefs.request import NameTaken
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
@@ -29,6 +30,7 @@ from mig.kernel.syscalls import RENAME_NOREPLACE
 
 _EVER = 1 << 62
 """An offset beyond the end of any file."""
+_NO_INODE = (1 << 63) - 1
 _RENAME_WHITEOUT = 1 << 2
 _PUNCH_HOLE, _ZERO_RANGE = 0x2, 0x10
 _SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -265,6 +267,10 @@ class UndoLayer:
             try:
                 reply = do(q)
                 refused = False
+            except NameTaken:
+                refused = False
+                log.note(r.New(0, (above.key[0], _NO_INODE)), file)  # a rollback finds that another process has removed it
+                raise
             except BaseException:
                 log.note(r.Failed(), file)
                 raise
@@ -378,6 +384,9 @@ class UndoLayer:
             reply = run()
             refused = False
             return reply
+        except NameTaken:
+            refused = False
+            raise
         except BaseException:
             log.note(r.Failed(), directory)
             raise
