@@ -315,6 +315,8 @@ class Agent:
                 self._notify(home.Notice(kind="error", text=f"{why}; run it at home", unreliable=True))
             case home.Sync():
                 self.resources.disks.request()
+            case home.AskSynced():
+                g.tasks.spawn(self.resources.disks.confirm(partial(self.keepers.send_to, k, home.Synced())))
             case home.IpcObjects() as report if is_current:
                 for notice in self._ipc_claims.update(report):
                     self._notify(notice)

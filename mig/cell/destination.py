@@ -119,8 +119,9 @@ class DestinationKeeper(PreparingKeeper):
             self.proxies.order = OutputOrder(self._must_hurry, has_moved=self.request.nmigs > 1, is_root=0 in self.agreed.uids)
             if self.network.is_homes and self.tracers.binds is not None:
                 self.proxies.order.hold_for(self.network.first_port, self.tracers.binds.successes)
+        self.tracers.syncs.agent = self.agent if self.request.syncs else None
         arrived = self.facts.tree[1:] if self.request.nmigs > 1 else ()
-        self.pid_barrier.start(cell.init_pid, self.agent if self.request.shows_children else None, arrived)
+        self.pid_barrier.start(cell.init_pid, self.agent if self.request.shows_children else None, arrived, self.tracers.syncs)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         self.proxies.watch_polls(self.tracers.polls)
         if self.older_home is not None:

@@ -191,6 +191,7 @@ class HostSource(SourceBase):
 
     async def _hand_over_warnings(self, older: OlderHome) -> None:
         """Collect the frozen guest's warnings for :meth:`carried`, and print them now if a later keeper may be unable to."""
+        await self.keeper.tracers.syncs.wait()  # the next keeper would not hold the guest's next change
         await self.keeper.send_warnings()
         older.has_checkpoints |= bool(self.request.get("saves")) or not self.leaves
         if self.store or not self.leaves or self.dest.restores < NOTICES:  # the first two are bound for home

@@ -65,7 +65,7 @@ class ReportingKeeper(DestinationKeeper):
             await self.tracers.directory_locks.flush()
         if self.tracers.parent_death is not None:
             await self.tracers.parent_death.flush(self.guest, self.tell_agent)
-        await self.tracers.syncs.forward(self.prepared.root, self._request_sync)
+        await self.tracers.syncs.forward()
         warnings = self.tracers.take_warnings() + losses.take_warnings(self.node.name)
         notices = [home.Notice(kind="error", text=warning, prints=True) for warning in warnings]
         notices += self.tracers.cpu_clocks.take() + self.tracers.cpus.take()
@@ -77,18 +77,12 @@ class ReportingKeeper(DestinationKeeper):
             self.doubts.append(f"on {self.node.name} it has used an empty placeholder for {what} of its home; run it at home (mosrun -h)")
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
-        barriers = self.proxies.order, self.pid_barrier
+        barriers = self.proxies.order, self.pid_barrier, self.tracers.syncs
         for source in (self.positions, self.proxies, *barriers, self.guest, self.network.bindings, self.tracers.directory_locks):
             while source is not None and source.warnings:
                 notices.append(home.Notice(kind="error", text=source.warnings.pop(0), prints=True))
         for notice in notices:
             await self.tell_agent(notice)
-
-    async def _request_sync(self) -> None:
-        if self.request.syncs:
-            await self.tell_agent(home.Sync())
-        else:
-            self.guest.warnings.append(f"its sync has not flushed the disks of {self.home.name}, an older version; run sync there")
 
     async def _send_stats(self) -> None:
         await self.send_warnings()

@@ -284,6 +284,16 @@ class Sync(Message, op="sync", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class Synced(Message, op="synced", by="the agent"):
+    """Home has synced its disks for every ``sync``."""
+
+
+@record(frozen=True, kw_only=True)
+class AskSynced(Message, op="synced?", by="the keeper", answered=(Synced,)):
+    """The guest is about to change a file, write output or leave, after a ``sync``."""
+
+
+@record(frozen=True, kw_only=True)
 class IpcObjects(Message, op="ipc objects", by="the keeper"):
     """The IPC objects with a key or name that the guest has created on its host; sent when the set changes."""
 
@@ -424,7 +434,7 @@ class Look(Message, op="look", by="the agent", answered=(Looked,)):
 NEWS = (
     Ping, AskMayRun, Accepted, Running, Stored, Stats, Speaks, Bound, Stopped, Continued, Shelved, Exit, RootExit, Survivors, Lost,
     Duplicated, IpcObjects, LockedDirectories, AbstractNames, Notice, Memory, departure.Progress, departure.Doubt, departure.Moved,
-    departure.Mark, departure.Saved, Sync,
+    departure.Mark, departure.Saved, Sync, AskSynced,
 )  # fmt: skip
 QUESTIONS = (
     departure.Hold, departure.HoldNetwork, departure.LetFinish, departure.Unhold, departure.Expire, departure.AskReplaced,

@@ -23,7 +23,7 @@
  *   'U', 'K'  Exempt the connection with that number from release_order.c, or close the descriptor when output would pass that.
  *   'Z'       Exempt the connection with that number from that, and from waiting for writes.
  *   'G'       Hold the guest's changes to files while its output is in flight. See output_order_connect for the descriptors and the number.
- *   'M'       Hold output that names a young child. See pid_barrier_connect for the descriptors.
+ *   'M'       Hold output that names a young child or follows a sync. See pid_barrier_connect for the descriptors.
  *   'm'       The connection with that number carries such output.
  *   'I'       Copy between a pipe and the connection with that number, until further notice. See offload.c for the three descriptors.
  *   'X'       Close the connection with that number.

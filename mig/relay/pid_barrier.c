@@ -3,10 +3,14 @@
  * See mig/cell/children/pid_barrier.py. Names, short writes, channel data and packets are searched for decimal numbers. One that lies in
  * the cell's PID ranges and belongs to a living process goes to the keeper, in a packet of u32. One packet is outstanding at a time. The
  * reply is DONE, followed by the PIDs that need not be reported again for a while, or a HEARTBEAT.
+ *
+ * All changes and output after a sync(2) of the guest wait likewise, until home has synced (mig/cell/resources/sync_calls.py).
  */
 #include "relay.h"
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/fuse.h>
+#include <poll.h>
 #include <stdatomic.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -16,6 +20,7 @@
 /* These are also in mig/cell/children/pid_barrier.py. */
 enum { RANGES = 4, MOST_PIDS = 256 };
 enum { GAVE_UP, ANY_PID }; /* in place of a PID */
+#define AFTER_SYNC UINT32_MAX /* likewise */
 enum { HEARTBEAT, DONE };
 
 enum { PID_LIMIT = 1 << 22 };
@@ -26,7 +31,8 @@ enum { SHOWN = 1024, SHOWN_MS = 1000 }; /* a PID may be reused */
 static int keeper = -1, pid_namespace = -1;
 static const _Atomic uint64_t *ranges; /* shared with the keeper: the first PID in the low half, the last in the high one */
 static uint32_t named[MOST_PIDS], named_count; /* for the next ticket */
-static uint64_t asked, answered, passed;
+static struct pollfd syncs = {-1, POLLIN, 0};
+static uint64_t asked, answered, passed, sync_ticket;
 static long heard_at;
 static int is_silent;
 static struct {
@@ -63,15 +69,17 @@ static void disconnect(void)
 		close(pid_namespace);
 		munmap((void *)ranges, RANGES * sizeof *ranges);
 	}
-	keeper = -1, named_count = is_silent = 0;
+	if (syncs.fd >= 0)
+		close(syncs.fd);
+	keeper = syncs.fd = -1, named_count = is_silent = 0;
 	pass(answered = ++asked);
 	memset(shown, 0, sizeof shown);
 }
 
-void pid_barrier_connect(const int fds[3])
+void pid_barrier_connect(const int fds[4])
 {
 	disconnect();
-	keeper = fds[0], pid_namespace = fds[1];
+	keeper = fds[0], pid_namespace = fds[1], syncs.fd = fds[3];
 	if ((ranges = mmap(NULL, RANGES * sizeof *ranges, PROT_READ, MAP_SHARED, fds[2], 0)) == MAP_FAILED)
 		die("mmap");
 	close(fds[2]);
@@ -143,11 +151,21 @@ static void name(uint32_t pid)
 		named[0] = ANY_PID;
 }
 
+/* Return the ticket for which everything must wait because of a sync, or 0. */
+static uint64_t after_sync(void)
+{
+	if (syncs.fd >= 0 && !is_silent && poll(&syncs, 1, 0) > 0) {
+		name(AFTER_SYNC), sync_ticket = asked + 1;
+		ask();
+	}
+	return sync_ticket > passed ? sync_ticket : 0;
+}
+
 uint64_t pid_barrier_search(const unsigned char *text, size_t n)
 {
-	uint64_t ticket = 0;
 	if (keeper < 0 || is_silent)
 		return 0;
+	uint64_t ticket = after_sync();
 	for (const unsigned char *at = text, *end = text + n; at < end; at++) {
 		uint32_t number = 0;
 		for (; at < end && *at >= '0' && *at <= '9'; at++)
@@ -163,7 +181,10 @@ uint64_t pid_barrier_request(const unsigned char *message, size_t n)
 {
 	struct {
 		struct fuse_in_header in;
-		struct fuse_write_in write;
+		union {
+			struct fuse_open_in open;
+			struct fuse_write_in write;
+		};
 	} m = {0};
 	memcpy(&m, message, n < sizeof m ? n : sizeof m);
 	switch (n > sizeof m.in ? m.in.opcode : 0) {
@@ -171,8 +192,15 @@ uint64_t pid_barrier_request(const unsigned char *message, size_t n)
 	case FUSE_SETXATTR:
 		return pid_barrier_search(message + sizeof m.in, n - sizeof m.in);
 	case FUSE_WRITE: /* holding a write-back could keep the keeper from reading the child's arguments */
-		if (n > sizeof m && !(m.write.write_flags & FUSE_WRITE_CACHE) && (n - sizeof m < SEARCHED || !m.write.offset))
+		if (n <= sizeof m || m.write.write_flags & FUSE_WRITE_CACHE)
+			return 0;
+		if (n - sizeof m < SEARCHED || !m.write.offset)
 			return pid_barrier_search(message + sizeof m, n - sizeof m < SEARCHED ? n - sizeof m : SEARCHED);
+		return after_sync();
+	case FUSE_OPEN:
+		return m.open.flags & O_TRUNC ? after_sync() : 0;
+	case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_SETATTR: case FUSE_FALLOCATE: case FUSE_COPY_FILE_RANGE: case FUSE_REMOVEXATTR:
+		return after_sync();
 	}
 	return 0;
 }
@@ -180,10 +208,12 @@ uint64_t pid_barrier_request(const unsigned char *message, size_t n)
 void pid_barrier_output(struct conn *c, const unsigned char *data, size_t n)
 {
 	uint64_t ticket = 0;
-	if (c->fuse == TUN)
-		ticket = tunnel_search(data, n, SEARCHED);
-	else if (c->carries_output && !c->fuse) /* a program that has told its PID usually waits, so nothing follows that */
+	if (c->fuse == TUN) {
+		if (!(ticket = tunnel_search(data, n, SEARCHED)))
+			ticket = after_sync();
+	} else if (c->carries_output && !c->fuse) { /* a program that has told its PID usually waits, so nothing follows that */
 		ticket = n < SEARCHED ? pid_barrier_search(data, n) : pid_barrier_search(data + n - SEARCHED, SEARCHED);
+	}
 	if (ticket)
 		c->pid_ticket = ticket;
 }

@@ -218,7 +218,7 @@ void output_order_check(void);                             /* release all if the
 #define NS_GET_PID_FROM_PIDNS 0x8004b706
 #define NS_GET_TGID_FROM_PIDNS 0x8004b707
 #endif
-void pid_barrier_connect(const int fds[3]); /* the keeper's socket, the cell's PID namespace, and the shared memory with its ranges */
+void pid_barrier_connect(const int fds[4]); /* the keeper's socket, the cell's PID namespace, its ranges, and its syncs or -1 */
 void pid_barrier_receive(void);             /* that socket is readable */
 void pid_barrier_check(void);               /* release all if the keeper is silent; call this every few seconds */
 uint64_t pid_barrier_search(const unsigned char *text, size_t n);     /* returns the ticket for which the text must wait */

@@ -234,10 +234,11 @@ def order_output(tickets: int, pipes: int, dirty: int, *, is_root: bool) -> None
         socket.send_fds(_running().control, [_ORDER.pack(os.getpid() if is_root else 0, _OUTPUT_ORDER)], [tickets, pipes, dirty])
 
 
-def search_pids(tickets: int, namespace: int, ranges: int) -> None:
-    """Make our relay hold output that names a young child (:mod:`mig.cell.children.pid_barrier`). Raises ``OSError``."""
+def search_pids(tickets: int, namespace: int, ranges: int, syncs: int | None) -> None:
+    """Make our relay hold output that names a young child or follows a sync (:mod:`mig.cell.children.pid_barrier`). Raises ``OSError``."""
+    fds = [tickets, namespace, ranges] if syncs is None else [tickets, namespace, ranges, syncs]
     with _lock:
-        socket.send_fds(_running().control, [_ORDER.pack(0, _PID_BARRIER)], [tickets, namespace, ranges])  # atomic: a packet
+        socket.send_fds(_running().control, [_ORDER.pack(0, _PID_BARRIER)], fds)  # atomic: a packet
 
 
 def mark_output(ours: socket.socket) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 
 
 class DiskSync:
@@ -33,3 +34,10 @@ class DiskSync:
         """Wait until all requested syncs have ended."""
         if self._task is not None:
             await asyncio.shield(self._task)
+
+    async def confirm(self, reply: Callable[[], object]) -> None:
+        """Call ``reply`` when all requested syncs have ended."""
+        try:
+            await self.wait()
+        finally:  # else the guest would wait for ever
+            reply()
