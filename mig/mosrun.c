@@ -3,8 +3,8 @@
  * interpreter.
  *
  * In every other case it executes "mosrun.py" beside this program, which starts over from the beginning: other options, no
- * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So all messages come from there, except those for Ctrl-C
- * and for a failed start by exec (mosrun_start.c).
+ * omdiscd, a refusal, a command that cannot be started, a job that was moved, a library that intercepts exec.  So all messages come from
+ * there, except those for Ctrl-C and for a failed start by exec (mosrun_start.c).
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -71,6 +71,26 @@ static int in_cell(void)
 	size_t n = fread(name, 1, sizeof name - 1, f);
 	fclose(f);
 	return n == strlen(CELL) && !memcmp(name, CELL, n);
+}
+
+/* Return whether a preloaded library may intercept execve(2), as that of bear does. It would miss the exec of this static program. */
+static int is_exec_intercepted(void)
+{
+	const char *preloaded = getenv("LD_PRELOAD");
+	char *libraries = preloaded ? strdup(preloaded) : NULL;
+
+	for (const char *library; (library = strsep(&libraries, ": "));) {
+		if (!*library)
+			continue;
+		FILE *f = strchr(library, '/') ? fopen(library, "re") : NULL;
+		if (!f) /* only the dynamic linker can find it, or expand its $LIB */
+			return 1;
+		size_t n = fread(buffer, 1, sizeof buffer, f); /* the names of its symbols come before its code */
+		fclose(f);
+		if (memmem(buffer, n, "execve", sizeof "execve"))
+			return 1;
+	}
+	return 0;
 }
 
 /* the file that execvp(3) would start, into `file`; whether there is one */
@@ -254,7 +274,7 @@ int main(int argc, char **argv)
 	struct options o = {0};
 	int i = parse(argc, argv, &o);
 
-	if (!i || in_cell() || !find(argv[i], program, sizeof program))
+	if (!i || in_cell() || is_exec_intercepted() || !find(argv[i], program, sizeof program))
 		leave_it(argv);
 	int is_placed = o.place || strchr(o.switches, 'b');
 	if (!strchr(o.switches, 'h')) /* as tools/omtools/mosrun.py has it */

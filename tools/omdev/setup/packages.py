@@ -40,7 +40,7 @@ GROUPS: dict[str, Signs] = {
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
     "thorough": {
         "chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3", "dnsmasq-base": "dnsmasq",
-        "bindfs": "bindfs", "ntfs-3g": "lowntfs-3g",
+        "bindfs": "bindfs", "ntfs-3g": "lowntfs-3g", "bear": "bear",
     },
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {
