@@ -17,8 +17,10 @@ for n in 2 3 4; do
     env --default-signal=INT,QUIT "$python" -m pytest "$@" $tests >"$output/$n" 2>&1 </dev/null &
     others="$others $!"
 done
+# last, because CI systems keep only the end of a long log
+failures() { [ ! -s "$MIG_TEST_HEAP/errors" ] || { printf '\nThe failures in short:\n'; head -n 60 "$MIG_TEST_HEAP/errors"; }; }
 clean() { rm -rf "$output" "$MIG_TEST_HEAP"; }
-trap 'kill -INT $others 2>/dev/null; wait; cat "$output"/*; clean; exit 130' INT TERM
+trap 'kill -INT $others 2>/dev/null; wait; cat "$output"/*; failures; clean; exit 130' INT TERM
 "$python" -m pytest "$@" $tests
 status=$?
 failed=5 # until one of them has run a test
@@ -34,7 +36,6 @@ if [ $failed = 1 ] && [ -n "$again" ] && [ "$(printf '%s\n' "$again" | wc -l)" -
         printf '\nFAILED under load, passed alone (look for a race in the test or in what it tests):\n%s\n' "$again"
     fi
 fi
-# last, because CI systems keep only the end of a long log
-[ -z "$again" ] || { printf '\nThe failures in short:\n'; head -n 60 "$MIG_TEST_HEAP/errors"; }
+failures
 clean
 exit $failed

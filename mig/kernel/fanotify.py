@@ -11,12 +11,13 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import NamedTuple
 
-from mig.kernel import watch_quota
+from mig.kernel import procfs, watch_quota
 from mig.kernel.inotify import IN_CLOSE_WRITE, IN_OPEN
 from mig.kernel.libc import oserror
 from mig.kernel.ready import readable
 from mig.kernel.tracepoints import close_later
 
+TARGET = "anon_inode:[fanotify]"
 FAN_Q_OVERFLOW = 0x4000
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
 _FAN_MARK_ADD, _FAN_MARK_FLUSH, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x80, 0x08000000, 0x40000000
@@ -29,6 +30,25 @@ _INFO_FID = 1
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
+
+
+class Mark(NamedTuple):
+    """A mark as fdinfo shows it: of an ``inode`` on a ``device``, of that whole file system, or of a ``mount``. The rest is 0."""
+
+    device: int
+    inode: int
+    mount: int
+    mask: int
+
+
+def marks(pid: int, fd: int) -> Iterator[Mark]:
+    """Yield the marks of a process's fanotify group. Raises ``ProcessLookupError`` if that is gone."""
+    extra = procfs.descriptor(pid, fd).extra
+    for first in ("ino", "sdev", "mnt_id"):
+        for line in extra.get(f"fanotify {first}", ()):
+            fields = dict(word.split(":") for word in f"{first}:{line}".split())
+            sdev, inode, mount, mask = (int(fields.get(name, "0"), 16) for name in ("sdev", "ino", "mnt_id", "mask"))
+            yield Mark(os.makedev(sdev >> 20, sdev & 0xFFFFF), inode, mount, mask)
 
 
 class Change(NamedTuple):

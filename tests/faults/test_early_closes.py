@@ -11,6 +11,7 @@ from tests.faults.conftest import HOME, Faults
 from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import GUESTS, Servant, servant
 from tests.support.lab.hot_folder import WATCHER
+from tests.support.waiting import first
 
 MAPPED = """
 libc, V, L = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_long
@@ -52,6 +53,20 @@ def test_a_file_that_is_only_mapped(lab: LabUnderTest, watcher: Servant, writer:
     writer.do(MAPPED)
     writer.move("n2")
     expect_warning(lab, watcher, writer.pid, "at a move")
+
+
+@pytest.mark.parametrize("flag", first(0, [0, 0x10, 0x100]), ids=["inode", "mount", "file system"])
+def test_a_watcher_that_uses_fanotify(lab: LabUnderTest, flag: int) -> None:
+    with servant(lab, 0) as watcher:
+        watcher.do("import ctypes, tempfile; libc, directory = ctypes.CDLL(None), tempfile.mkdtemp(dir='/var/tmp')")
+        watcher.do("os.chmod(directory, 0o777)")
+        on_close = "ctypes.c_uint64(0x8000008)"  # FAN_EVENT_ON_CHILD | FAN_CLOSE_WRITE
+        assert watcher.ask(f"libc.fanotify_mark(libc.fanotify_init(0, 0), {1 | flag}, {on_close}, -100, directory.encode())") == 0
+        with servant(lab, cwd=watcher.ask("directory")) as writer:
+            writer.do(f"fd = os.open('frame', os.O_RDWR | os.O_CREAT){MAPPED}")
+            writer.move("n2")
+            text = f"process {watcher.pid} (python3) at home may have been told that {watcher.ask('directory')}/frame is complete"
+            lab.wait_for(lambda: text in str(lab.events(HOME, kind="error", pid=writer.pid)), "the user is warned")
 
 
 def test_a_file_that_is_unlocked_later(lab: LabUnderTest, watcher: Servant, writer: Servant) -> None:

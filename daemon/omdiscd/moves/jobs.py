@@ -188,7 +188,7 @@ class Jobs:
         with contextlib.suppress(ProcessLookupError):  # the holder reports that
             if tracer := procfs.status(job.pid).tracer:
                 why = f"it is being traced by {procfs.comm(tracer)} ({tracer}): put mosrun before that command, or use mosrun -h"
-                raise CannotMove("the job cannot be held at its start", reasons=[why])
+                raise CannotMove("the job cannot be held at its start, and was not started", reasons=[why])
         group = hierarchies.captured(job.pid)
         ours, theirs = socket.socketpair()
         ours.setblocking(False)

@@ -10,20 +10,21 @@ import os
 from collections.abc import Callable, Collection, Iterator
 
 from mig import escaping, process_names
-from mig.kernel import inotify, libc, process_scan, procfs
+from mig.kernel import fanotify, inotify, libc, mount_api, process_scan, procfs
 
 _OURS = {*process_names.NAMES.values(), process_names.STANDBY}
 
 
 def report(paths: Collection[str], occasion: str, warn: Callable[[str], None]) -> None:
     """Warn about the first of ``paths`` that is watched. One pass over /proc takes about 10 ms on a desktop."""
-    inodes: dict[int, list[tuple[int, str]]] = {}
+    watchable: dict[tuple[int, int], dict[int, str]] = {}  # by the inode and mount of a mark, and then by device
     for path in paths:
-        for watchable in (path, os.path.dirname(path)):
+        for watched in (path, os.path.dirname(path)):
             with contextlib.suppress(OSError):  # it was removed
-                device, inode = libc.identity(watchable)
-                inodes.setdefault(inode, []).append((device, path))
-    if not inodes:
+                device, inode = libc.identity(watched)
+                for key in ((inode, 0), (0, 0), (0, mount_api.place(watched)[0])):
+                    watchable.setdefault(key, {}).setdefault(device, path)
+    if not watchable:
         return
     try:
         watches = list(_close_watches())
@@ -32,8 +33,9 @@ def report(paths: Collection[str], occasion: str, warn: Callable[[str], None]) -
         warn(f"{occasion}, {what}; the search for it failed ({e.strerror}). Check the programs that watch the job's open files")
         return
     for pid, name, watch in watches:
-        for device, path in inodes.get(watch.inode, ()):
-            if device == watch.device or not (os.major(device) or os.major(watch.device)):  # btrfs and overlayfs show stat another one
+        for device, path in watchable.get((watch.inode, watch.mount), {}).items():
+            may_be_same = not (os.major(device) or os.major(watch.device))  # btrfs and overlayfs show stat another one
+            if watch.mount or device == watch.device or may_be_same:
                 warn(
                     f"{occasion}, process {pid} ({escaping.shown(name)}) at home may have been told that {escaping.shown(path)} is "
                     "complete (IN_CLOSE_WRITE), although the job was still writing it. "
@@ -42,9 +44,11 @@ def report(paths: Collection[str], occasion: str, warn: Callable[[str], None]) -
                 return
 
 
-def _close_watches() -> Iterator[tuple[int, str, inotify.Watch]]:
+def _close_watches() -> Iterator[tuple[int, str, fanotify.Mark]]:
     for pid, targets in procfs.targets(process_scan.pids(but={os.getpid()})).items():
-        for fd in (fd for fd, target in targets.items() if target == inotify.TARGET):
+        for fd in (fd for fd, target in targets.items() if target in (inotify.TARGET, fanotify.TARGET)):
             with contextlib.suppress(ProcessLookupError):
                 if (name := procfs.comm(pid)) not in _OURS:
-                    yield from ((pid, name, watch) for watch in inotify.watches(pid, fd) if watch.mask & inotify.IN_CLOSE_WRITE)
+                    watches = (fanotify.Mark(watch.device, watch.inode, 0, watch.mask) for watch in inotify.watches(pid, fd))
+                    marks = watches if targets[fd] == inotify.TARGET else fanotify.marks(pid, fd)
+                    yield from ((pid, name, mark) for mark in marks if mark.mask & inotify.IN_CLOSE_WRITE)
