@@ -34,6 +34,8 @@ from mig.homefs.undo.writer.generation import Generation, check, directory_of, k
 from mig.kernel import syscalls
 
 log = logging.getLogger(__name__)
+_MOST_CONFLICTS = 20
+"""The number of conflicts that are named. The list must fit into a message and an event."""
 
 
 @dataclass
@@ -45,6 +47,10 @@ class Result:
     bytes: int = 0
     doubts: list[str] = field(default_factory=list)
     """Warnings about others' changes that the rollback has, or may have, removed (:mod:`mig.homefs.undo.rollback.doubts`)."""
+
+    def __post_init__(self) -> None:
+        if (more := len(self.conflicts) - _MOST_CONFLICTS) > 1:
+            self.conflicts = [*self.conflicts[:_MOST_CONFLICTS], f"and {more} more"]
 
 
 def undo(

@@ -53,6 +53,13 @@ def test_the_work_of_others_is_not_undone(home: Home, host: Host, marked: str, w
     assert picture(marked) == after
 
 
+def test_only_the_first_conflicts_are_named(home: Home, host: Host, marked: str) -> None:
+    host.run('for i in range(100): os.symlink("a", f"tree/sub/{i}")')
+    home.run('for i in range(100): os.unlink(f"tree/sub/{i}")')
+    *named, rest = home.ask("undo", to=1)["conflicts"]
+    assert (len(named), rest) == (20, "and 80 more")
+
+
 HARMLESS = {
     "reads": 'open("old").read(); os.listdir("sub")',
     "makes files beside the guest's": 'open("sub/mine", "w").write("mine")',
