@@ -295,7 +295,7 @@ class Agent:
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.note_clock(sent)
-                if await self.moves.may_resume():  # the copy has opened its files by now
+                if await self.moves.may_resume(is_restored=True):  # the copy has opened its files by now
                     await self.supervisor.grant_lease(k)
             case departure.Progress() | departure.Doubt() | departure.Moved() | home.Accepted() as report:
                 self.moves.on_report(k, report)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import socket
 import time
 from functools import partial
@@ -52,6 +53,8 @@ log = logging.getLogger(__name__)
 
 TRIES = 3
 """Attempts to move a process that changes what it shares between its inspection and the freeze; more would be a livelock."""
+_RECHECK_S = 1.0
+"""Seconds for which a restored guest waits while the files that it has read are checked again."""
 _ARRIVAL_S = 10.0
 """Seconds after which a move is in doubt if its source has reported success and the new keeper has not."""
 
@@ -385,9 +388,12 @@ class MoveCoordinator:
             g.post(CellLost(why))
             raise MigError(f"{g.name} is lost: {why}")
 
-    async def may_resume(self) -> bool:
-        """Return whether a restarted guest's files are unchanged since its restart.  If they are not, it is restarted once more."""
-        if await self._checkpoints.files.are_unchanged(self._guest.show_hung_mount):
+    async def may_resume(self, *, is_restored: bool = False) -> bool:
+        """Return whether a restarted guest's files are unchanged since its restart.  If they are not, it is restarted once more.
+
+        ``is_restored``: all were checked before the move, and its destination waits for the answer.
+        """
+        if await self._checkpoints.files.are_unchanged(self._guest.show_hung_mount, _RECHECK_S if is_restored else math.inf):
             return True
         self._guest.post(CellLost("a file that it uses has changed while it waited for a node"))
         return False

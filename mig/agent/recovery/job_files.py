@@ -231,15 +231,15 @@ class JobFiles:
         what = f"{', '.join(names[:_NAMED])}{more}, which others had changed or deleted,"
         return [f"{what} came back as of its checkpoint; check its results"] if names else []
 
-    async def are_unchanged(self, show: Callable[[str], None]) -> bool:
+    async def are_unchanged(self, show: Callable[[str], None], seconds: float) -> bool:
         """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node.
 
-        ``show``: see :func:`mig.checkpoints.hung_mounts.watched`.
+        ``show``: see :func:`mig.checkpoints.hung_mounts.watched`.  ``seconds``: see :meth:`Inputs.still_hold`.
         """
         if self._inputs is None:
             return True
         async with hung_mounts.watched(self._kept, show):
-            return await asyncio.to_thread(self._inputs.still_hold)
+            return await asyncio.to_thread(self._inputs.still_hold, seconds)
 
     def on_running(self) -> None:
         """Stop verifying, because the restarted job has opened its files."""

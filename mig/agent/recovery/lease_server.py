@@ -34,10 +34,11 @@ class LeaseServer:
         self._guest.tasks.supervise(self._renew)
         self._guest.tasks.supervise(self._watch)
 
-    async def grant(self, k: KeeperLink) -> None:
-        """Tell this keeper for how long its copy may run."""
+    async def grant(self, k: KeeperLink, *, has_asked: bool = False) -> None:
+        """Tell this keeper for how long its copy may run.  One that ``has_asked`` is silent only because it waits for the answer."""
+        silent_s = 0.0 if has_asked else k.silent_s
         self._permits, until = lease.grant(
-            self._permits, k.epoch, time.monotonic(), silent_s=k.silent_s, guard_s=self._guard.left_s, slow=timeouts.factor()
+            self._permits, k.epoch, time.monotonic(), silent_s=silent_s, guard_s=self._guard.left_s, slow=timeouts.factor()
         )
         with contextlib.suppress(OSError):  # the reader of this link reports its end
             await k.send(home.MayRun(until=int(until * 1e9) + k.clock_offset, expires=k.to_keeper_time(int(until * 1e9))))

@@ -195,7 +195,7 @@ class Supervisor:
 
     async def grant_lease(self, k: KeeperLink) -> None:
         """Answer a keeper that asks whether its copy may run."""
-        await self._leases.grant(k)
+        await self._leases.grant(k, has_asked=True)
 
     def on_host_stall(self, why: str) -> None:
         """Show the keeper's reason for a stall, or home's if that is the cause. ``why`` is empty if the guest runs."""

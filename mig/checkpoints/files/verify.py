@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import stat
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain, takewhile
 from pathlib import Path
 
 from mig.checkpoints.disk import CheckpointDir, State
@@ -123,10 +126,13 @@ class Inputs:
         self.verdict = verdict
         return verdict
 
-    def still_hold(self) -> bool:
-        """Return whether :meth:`check` would give the same verdict now.  Fast if no file was touched."""
+    def still_hold(self, seconds: float = math.inf) -> bool:
+        """Return whether :meth:`check` would give the same verdict now.  Fast if no file was touched.
+
+        Of the files that the job does not have open, only as many are examined as the ``seconds`` allow.
+        """
         before = self.verdict
-        return self._versions().items() <= self._seen.items() or self.check() == before
+        return self._versions(seconds).items() <= self._seen.items() or self.check() == before
 
     def _is_mounted(self, point: str, e: Entry) -> bool:
         try:
@@ -187,9 +193,11 @@ class Inputs:
         is_input = self._state.files is None and stat.S_ISREG(st.st_mode) and not needs & WRITES
         return _CHANGED if is_input and not self._root and st.st_mtime > self._state.taken else ""
 
-    def _versions(self) -> dict[str, tuple[int, ...] | None]:
+    def _versions(self, seconds: float = math.inf) -> dict[str, tuple[int, ...] | None]:
         out: dict[str, tuple[int, ...] | None] = {}
-        for path in [*self._open, *(os.fsdecode(e.path) for e in self._since.read)]:
+        deadline = time.monotonic() + seconds
+        read = takewhile(lambda _: time.monotonic() < deadline, (os.fsdecode(e.path) for e in self._since.read))
+        for path in chain(self._open, read):
             with self._found(path) as fd:
                 st = os.stat(fd) if fd >= 0 else None
             out[path] = st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns)))
