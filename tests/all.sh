@@ -29,6 +29,10 @@ for run in "" $others; do
     [ $status = 5 ] || [ $failed != 5 -a $status -le $failed ] || failed=$status
 done
 cat "$output"/*
+if [ -s "$MIG_TEST_HEAP/not-run" ]; then
+    printf '\nNOT RUN for lack of time: %s tests, in\n' "$(wc -l <"$MIG_TEST_HEAP/not-run")"
+    cut -d: -f1 "$MIG_TEST_HEAP/not-run" | sort -u
+fi
 again=$(sort -u "$MIG_TEST_HEAP/failed" 2>/dev/null)
 if [ $failed = 1 ] && [ -n "$again" ] && [ "$(printf '%s\n' "$again" | wc -l)" -le 5 ]; then
     printf '\nOnce more, alone:\n%s\n' "$again"

@@ -101,7 +101,7 @@ def test_short_of_memory_a_node_sends_its_smallest_sufficient_process_away(own_l
     lab.wait_for(lambda: where(lab, first["pid"]) == "n2", what="it is on n2")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_checkpoints_do_not_draw_a_guest_home(lab: Any) -> None:
     began, job = time.time(), lab.spawn("n1", ["mosrun", "-A", "5s", "-N", "n2", "python3", "-c", MEMORY, "30"])
     lab.wait_for(lambda: where(lab, job) == "n2", what="the job on n2")

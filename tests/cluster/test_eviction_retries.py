@@ -11,7 +11,7 @@ from omdiscd.moves.evict import AT_ONCE, RETRY_S
 from tests.support.lab.desktop import STOP, back_on_n2, counters, end_counters
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_slow_retries_starve_neither_other_guests_nor_expel(lab: Any) -> None:
     pids, faults = counters(lab, AT_ONCE + 1), lab.path("n1", "/run/mig/faults")
     try:

@@ -106,7 +106,7 @@ def installed(built: Path) -> Iterator[Path]:
         yield venv
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
     mosctl, libexec = installed / "bin" / "mosctl", installed / "libexec" / "mig"
     record = binaries.record(libexec, "relay")

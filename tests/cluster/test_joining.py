@@ -68,7 +68,7 @@ def bare() -> Iterator[LabUnderTest]:
         subprocess.run([str(sys.prefix) + "/bin/moslab", "--lab", name, "down"], check=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_pool_in_two_lines(bare: LabUnderTest) -> None:
     lab = bare
     without_pool(lab, *NODES)

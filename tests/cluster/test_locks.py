@@ -186,7 +186,7 @@ def test_a_second_descriptor_does_not_hide_the_lock_of_a_mapping(lab: Any, kind:
         s.do("second.close()")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_hundreds_of_locks_move_without_a_warning(lab: Any) -> None:
     with servant(lab, 1000) as s:
         s.do("import fcntl, tempfile; files = [tempfile.NamedTemporaryFile() for _ in range(401)]")

@@ -16,7 +16,6 @@ import pytest
 
 from tests.guests.objects.catalogue import OBJECTS, Object
 from tests.support.lab import round_trip
-from tests.support.waiting import some
 
 ALONE = ("processes.births", "ipc.shared_semaphore")
 """One starts children all the time, so a tree with much else in it would never be seen at rest. The other has its whole tree traced."""
@@ -58,9 +57,9 @@ def all_right(lab: Any, uid: int, work: Callable[[Any, Sequence[Object], int], N
 
 
 @WHO
-@pytest.mark.parametrize("whole", some([(False,), (True,)], (False,)), ids=["a part of the way", "the whole way"])
+@pytest.mark.parametrize("whole", [False, True], ids=["a part of the way", "the whole way"])
 @pytest.mark.timeout(3600)  # some forty moves
-@pytest.mark.thorough
+@pytest.mark.long
 def test_what_a_dry_run_lets_go_arrives_as_it_was(lab: Any, uid: int, objects: list[Object], whole: bool) -> None:
     routes = itertools.cycle([round_trip.ROUTE] if whole else [("n2", "home"), ("n2",)])
     all_right(lab, uid, lambda *who: round_trip.go_round(*who, next(routes)), (subjects if whole else trees)(objects))

@@ -179,7 +179,7 @@ def said(lab: Any, pid: int) -> str:
     return ""
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_node_without_a_criu_that_works_is_refused_until_it_has_one(own_lab: Any) -> None:
     lab = own_lab(nodes=2)
     criu = Path(sys.prefix) / "libexec" / "mig" / "criu" / "criu"

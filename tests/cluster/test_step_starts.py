@@ -45,6 +45,7 @@ def rows(lab, name):
     return sorted(line.split() for line in file_text(lab, f"{AT}/{name}").splitlines())
 
 
+@pytest.mark.long
 def test_steps_start_on_hosts_and_each_runs_once(own_lab):
     lab = own_lab("--cpus", "0.5", "--set", "move_cpu_s=0.1", nodes=2)
     lab.run("n1", f"install -d -o {USER} {AT}", check=True)

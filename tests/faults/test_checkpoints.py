@@ -146,7 +146,7 @@ def test_a_job_survives_a_power_failure_of_its_home(lab: LabUnderTest, expected:
     nothing_left(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_process_is_started_again_by_hand(lab: LabUnderTest, expected: Expected) -> None:
     """It was saved at home, before that was restarted; its last checkpoint is damaged, and the one before it is taken when it is named."""
     output, files = expected

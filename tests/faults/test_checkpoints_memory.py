@@ -96,7 +96,7 @@ def test_what_has_not_changed_is_not_sent_again(lab: LabUnderTest) -> None:
     assert first["sent"] > 32 << 20 and second["sent"] < second["bytes"] / 2, (first, second)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_its_host_dies_in_the_middle_of_a_checkpoint(lab: LabUnderTest, guest: Churning, faults: Faults) -> None:
     """It goes on from the one before, with every word of its memory as it was."""
     lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")

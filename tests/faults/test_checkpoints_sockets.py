@@ -75,7 +75,7 @@ def test_a_job_that_talks_only_to_itself_resumes_without_a_warning(lab: LabUnder
     job.is_right()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_it_resumes_after_a_restart_of_its_home_and_moves_on(lab: LabUnderTest) -> None:
     job = Talking(lab, "talks-at-home", "-h")
     restart_home(lab)

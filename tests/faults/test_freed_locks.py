@@ -76,6 +76,7 @@ def test_a_job_with_locks_is_warned_after_a_reboot(own_lab: Callable[..., LabUnd
     assert warnings(lab) == 1
 
 
+@pytest.mark.long
 def test_a_job_with_locks_is_warned_after_a_takeover(own_lab: Callable[..., LabUnderTest]) -> None:
     lab = own_lab("--set", "auto=none", nodes=3)
     job = Script(lab, "locks", f"{LOCK}; step a", "-N", "n2", "--guard", "n3", setup=": > lock")

@@ -47,7 +47,7 @@ class Late(Guarded):
         super().__init__(lab, name, "-N", "n2")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_what_a_job_uses_for_the_first_time_is_there(lab: LabUnderTest) -> None:
     """Modules, and files below the directory in which it was started; and what it had open is still the same file."""
     job = Late(lab, "late")
@@ -69,7 +69,7 @@ class InScript(Guarded):
     wrapper = ("sh", "-c", 'exec 3> "$PWD.shared" 4< /etc/hostname; "$@"; status=$?; echo script >&3; exit $status', "sh")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_home_that_was_cut_off_gets_its_job_back(lab: LabUnderTest, expected: Expected) -> None:
     """It runs at home, which stops it before the guard goes on; who reads its pipe hears that the output is cut short."""
     job = InScript(lab, "cut-off", "-h")

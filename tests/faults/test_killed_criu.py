@@ -74,6 +74,7 @@ def test_in_a_move(lab: LabUnderTest, start: Callable[..., Job], side: str, time
     job.end()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3600)
 @TIMES
 def test_in_a_checkpoint(lab: LabUnderTest, programs: Guests, times: int) -> None:

@@ -25,7 +25,7 @@ from tests.support.faults.checkpointed_job import Expected, Surviving, expected
 from tests.support.faults.helpers import FATAL, end_standby, helpers, kill, kill_one
 from tests.support.lab.desktop import back_on_n2, configure, expel_from_n2, stored
 from tests.support.lab.helpers import GUESTS, servant, where
-from tests.support.waiting import PATIENCE, some
+from tests.support.waiting import PATIENCE
 
 __all__ = ["expected"]  # a fixture
 
@@ -303,10 +303,8 @@ def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Fau
         assert s.ask("os.listdir('/tmp/names')") == ["b"]
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    "kind", some(zip(["mig.agent.fileserver", "mig-cell", "mig.cell.checkpoint_keeper"]), ("mig-cell",)), ids=lambda x: x.rpartition(".")[2]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["mig.agent.fileserver", "mig-cell", "mig.cell.checkpoint_keeper"], ids=lambda x: x.rpartition(".")[2])
 def test_a_job_with_checkpoints_goes_on(lab: LabUnderTest, expected: Expected, kind: str) -> None:
     lab.admit_as_real(True)
     job = Surviving(lab, f"killed-{kind}", "-A", "5s", "-N", "n2")
@@ -322,7 +320,7 @@ def test_a_job_with_checkpoints_goes_on(lab: LabUnderTest, expected: Expected, k
     nothing_left(lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_job_with_checkpoints_goes_on_without_its_agent(lab: LabUnderTest, expected: Expected) -> None:
     """As after a restart of home: whoever started it hears that it is over, and what it writes into files is as it would have been."""
     lab.admit_as_real(True)

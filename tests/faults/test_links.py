@@ -176,7 +176,7 @@ def test_short_cut_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults
     job.end()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_power_loss_of_the_destination(lab: LabUnderTest, breakdown: Callable[..., Breakdown], start: Callable[..., Job]) -> None:
     """In the middle of moves, and while it is a host: the shell of a lost guest sees a SIGKILL."""
     shell = lab.pty(HOME, ["bash", "--norc", "-i"])

@@ -59,6 +59,7 @@ def names(first: int, end: int) -> list[str]:
     return [f"u{uid}" for uid in range(first, end)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cache", ["/var/lib/sss/mc/passwd", "/var/cache/nscd/passwd"])
 def test_lookups_neither_bring_a_guest_home_nor_go_wrong_in_a_move(site: Site, cache: str) -> None:
     """Its threads are in the middle of lookups when it leaves home, each time with the cache mapped anew."""
@@ -163,6 +164,7 @@ def test_a_job_that_keeps_looking_up_users_is_saved_and_restarts_without_a_warni
     assert job.is_right() and job.result is not None and job.result.stderr == ""
 
 
+@pytest.mark.long
 def test_checkpoints_lose_no_answer_of_a_thread_that_looks_up_users_without_a_pause(site: Site) -> None:
     lab = site.lab
     with servant(lab) as guest:
@@ -194,6 +196,7 @@ class GuardedLookingUp(Guarded, LookingUp):
     pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_sssd", [True, False])
 def test_after_a_takeover_the_guard_resolves_users(site: Site, has_sssd: bool) -> None:
     lab = site.lab

@@ -95,6 +95,7 @@ def test_an_interrupted_recovery_is_completed(lab: LabUnderTest, programs: Guest
     assert not checkpoints(lab)
 
 
+@pytest.mark.long
 def test_the_output_of_a_recovered_job_outlives_omdiscd(lab: LabUnderTest, expected: Expected) -> None:
     """It passes through ``mosctl recover``, which is omdiscd's child."""
     job = Surviving(lab, "recovered-output", "-A", "1h", "-N", "n2")

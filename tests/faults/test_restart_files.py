@@ -319,7 +319,7 @@ def test_it_does_not_continue_a_listing_that_the_undo_has_reordered(lab: LabUnde
     assert named_in_loss(job, "same", "reordered") == ["reordered"]
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_jobs_in_one_temporary_directory_all_survive_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
     """Each has copies of the other's files, which it must leave to that job.  Their own come back with all attributes."""
     lab = own_lab("--set", "auto=none")

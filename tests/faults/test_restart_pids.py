@@ -23,6 +23,7 @@ def status(lab: LabUnderTest, pid: int) -> dict[str, str]:
     return dict(line.split(":\t", 1) for line in lab.path(HOME, f"/proc/{pid}/status").read_text().splitlines())
 
 
+@pytest.mark.long
 def test_neighbours_keep_their_pids_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
     """The first job's directory also has modules with the names of those that the recovery imports, and another user has the
     job's user ID as a name.

@@ -15,7 +15,7 @@ work b; cat part.* | wc -l > result
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_after_a_reboot_it_does_not_overwrite_its_own_files(own_lab):
     lab = own_lab("--set", "auto=none")
     job = Script(lab, "parts", PARTS, "-N", "n2")

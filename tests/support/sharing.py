@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,8 @@ import pytest
 
 HEAP = "MIG_TEST_HEAP"
 """Environment variable: a directory in which a run notes what it takes."""
+DEADLINE = "MIG_TEST_DEADLINE"
+"""Environment variable: the time, in seconds since 1970, after which no test begins. ``tests/all.sh`` lists the rest."""
 
 _found = pytest.StashKey[list[pytest.Collector | pytest.Item]]()
 
@@ -52,7 +55,12 @@ def _mine(session: pytest.Session, taken: Path) -> Iterator[pytest.Item]:
         session.config.hook.pytest_collection_modifyitems(session=session, config=session.config, items=tests)
         session.items += tests
         session.testscollected += len(tests)
-        yield from tests
+        for test in tests:
+            if time.time() < float(os.environ.get(DEADLINE) or "inf"):
+                yield test
+            else:
+                with (taken / "not-run").open("a") as f:
+                    f.write(f"{test.nodeid}\n")
 
 
 def note_failure(report: pytest.TestReport | pytest.CollectReport) -> None:
