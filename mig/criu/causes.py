@@ -35,12 +35,16 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "it has a file open from another mount namespace", "start the program, and its redirections, from inside the node")),
     (r"io_uring", Cause("it uses io_uring", "start it with mosrun, or with UV_USE_IO_URING=0 (Julia and others that use libuv)")),
     (r"packetized mode for pipes", Cause("it has a pipe that carries packets (O_DIRECT)", _AT_HOME)),
+    (r"OOM storing pipe", Cause("it has more than 1024 pipes, which is CRIU's limit", "try again when it has fewer, or run it at home")),
     (r"Can't dump file \d+ of that type", Cause("it has a device or a kind of file open that cannot be moved", _AT_HOME)),
     (r"ghost file .* increase limit", Cause(
         "a deleted file that it has open is too large to travel (limit 64 MiB)", "let the program close it, or give it a name again")),
     (r"(Can't stat path|Can't link remap|Can't open file .* on restore).*Permission denied", Cause(
         "root cannot reach one of its files, as on NFS with root_squash",
         "let its processes have the same user and groups, no sandbox, and access to its files, or keep those on a local disk")),
+    (r"Can't open file .* on restore: Too many open files", Cause(
+        "it has too many files open: home's file server needs two or more descriptors for each",
+        "raise omdiscd's hard limit at home (LimitNOFILE), or run it at home")),
     (r"Unaccessible path opened|bad size|bad mode|bad build-ID|Can't open file .* on restore", Cause(
         "a file that it has open changed during the move, or differs there",
         "try again, and do not replace the program's files meanwhile")),

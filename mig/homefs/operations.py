@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from functools import cache, partial
 
-from mig.homefs import directories, headroom, ioctls, threads
+from mig.homefs import directories, headroom, ioctls, latency, threads
 from mig.homefs import protocol as p
 from mig.homefs.callers import AskCaller
 from mig.homefs.coherence.contents import Revoke, SharingTracker
@@ -322,15 +322,14 @@ class Operations(NameOperations):
         """
         ahead, self._ahead = self._ahead, {}
         same, changed = set(), set()
-        for number, was in ahead.items():
-            if (node := self.nodes.by_id.get(number)) is None or not node.regular or not node.handles:
-                continue
-            unchanged = was == version(os.stat(node.fd))
-            if unchanged and self._sharing.untouched(node.key):
-                same.add(number)
-            elif not unchanged or self._sharing.cache_mode(node.key) is not CacheMode.UNKNOWN:  # on NFS its times are all that can be known
+        opened = [node for number in ahead if (node := self.nodes.by_id.get(number)) is not None and node.regular and node.handles]
+        current = {node.id for node in latency.where(lambda node: ahead[node.id] == version(os.stat(node.fd)), opened)}
+        for node in opened:
+            if node.id in current and self._sharing.untouched(node.key):
+                same.add(node.id)
+            elif node.id not in current or self._sharing.cache_mode(node.key) is not CacheMode.UNKNOWN:  # on NFS only its times are known
                 node.opened = node.version = None
-                changed.add(number)
+                changed.add(node.id)
         return same, changed
 
     def read(self, r: Request) -> int | Deferred:

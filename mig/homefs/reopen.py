@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePath
 
 from mig import paths
+from mig.homefs import latency
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES, is_own_file
 from mig.homefs.server import HomeServer
@@ -30,21 +31,17 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
     if server.guest.privileged:
         return []
     wanted = [(path, needs) for path, needs in files if not path.startswith(_OWN) or (server.is_view and path.startswith(paths.SHM))]
-    closed: list[tuple[str, int]] = []
 
-    def as_guest() -> None:
-        guest = Credentials(server.groups, server.guest)
-        for path, needs in wanted:
-            for uid in sorted(server.guest.uids):
-                guest.become(uid, server.guest.gid)
-                if _may(server, path, needs):
-                    break
-            else:
-                closed.append((path, needs))
+    def as_guest() -> list[tuple[str, int]]:
+        guest, closed = Credentials(server.groups, server.guest), wanted
+        for uid in sorted(server.guest.uids):
+            guest.become(uid, server.guest.gid)
+            closed = latency.where(lambda file: not _may(server, *file), closed)
+        return closed
 
     # use a separate thread, because dropping capabilities is irreversible
     with ThreadPoolExecutor(1, "reopen") as thread:
-        thread.submit(as_guest).result()
+        closed = thread.submit(as_guest).result()
     return [path for path, needs in closed if not _held(server, path, needs)]
 
 

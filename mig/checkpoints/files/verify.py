@@ -10,7 +10,6 @@ import stat
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import chain, takewhile
 from pathlib import Path
 
 from mig.checkpoints.disk import CheckpointDir, State
@@ -20,6 +19,7 @@ from mig.checkpoints.files.entry import APPENDED, OFFSETS, READ, WRITTEN, Entry
 from mig.checkpoints.files.marks import BLANK
 from mig.criu import images
 from mig.criu.opened_paths import opened
+from mig.homefs import latency
 from mig.homefs.guest import CHANGES, WRITES
 from mig.homefs.undo.rollback.rights import User, acting_as, reading
 from mig.kernel import syscalls
@@ -196,11 +196,14 @@ class Inputs:
     def _versions(self, seconds: float = math.inf) -> dict[str, tuple[int, ...] | None]:
         out: dict[str, tuple[int, ...] | None] = {}
         deadline = time.monotonic() + seconds
-        read = takewhile(lambda _: time.monotonic() < deadline, (os.fsdecode(e.path) for e in self._since.read))
-        for path in chain(self._open, read):
-            with self._found(path) as fd:
-                st = os.stat(fd) if fd >= 0 else None
-            out[path] = st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns)))
+
+        def examine(path: str) -> None:
+            if path in self._open or time.monotonic() < deadline:
+                with self._found(path) as fd:
+                    st = os.stat(fd) if fd >= 0 else None
+                out[path] = st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns)))
+
+        latency.apply(examine, dict.fromkeys([*self._open, *(os.fsdecode(e.path) for e in self._since.read)]))
         return out
 
     @contextlib.contextmanager

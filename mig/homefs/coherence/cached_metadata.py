@@ -9,7 +9,7 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from mig.homefs import bind_mounts
+from mig.homefs import bind_mounts, latency
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import stale_file
@@ -394,24 +394,21 @@ class CachedMetadata(NodeIndex):
             # a node keeps its name when the guest renames another over it
             leads = {(n.parent, n.name): self._dentries.get((n.parent, n.name), n.id) for n in self.by_id.values()} if ever else {}
             leads |= self._entries.leads()
-        out = {}
-        for (parent, name), number in leads.items():
-            node = self.by_id.get(number)
-            if node is None or parent not in self.by_id:
-                continue
-            # the host sends no OPEN for a named pipe
-            if 0 < node.handles < NAMELESS or stat.S_ISFIFO(node.passable[0]):
-                try:
-                    st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
-                    if (st.st_dev, st.st_ino) == node.key:
-                        continue
-                except FileNotFoundError:
-                    if not lost:
-                        continue
-                except OSError:
-                    continue  # its directory is gone or forgotten: the host will ask
-                out[parent, name] = self._path(parent, name)
-        return out
+        known = ((*entry, node) for entry, number in leads.items() if (node := self.by_id.get(number)) and entry[0] in self.by_id)
+        # the host sends no OPEN for a named pipe
+        opened = ((parent, name, n.key) for parent, name, n in known if 0 < n.handles < NAMELESS or stat.S_ISFIFO(n.passable[0]))
+
+        def is_misnamed(entry: tuple[int, bytes, tuple[int, int]]) -> bool:
+            parent, name, key = entry
+            try:
+                st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
+            except FileNotFoundError:
+                return lost
+            except OSError:
+                return False  # its directory is gone or forgotten: the host will ask
+            return (st.st_dev, st.st_ino) != key
+
+        return {(parent, name): self._path(parent, name) for parent, name, _ in latency.where(is_misnamed, opened)}
 
     def cached_metadata(self, *, heard: bool = True, but: Collection[int] = ()) -> tuple[list[Name], dict[int, float], float]:
         """Return the entries that the host may have cached, the expiry time of each node's cached attributes, and the latest expiry

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 
+from mig.homefs import latency
 from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.special import early_closes
@@ -51,26 +52,28 @@ class KeptWriters:
                     with contextlib.suppress(OSError):  # it was killed
                         link = f"/proc/{procfs.live_thread(pid)}/fd/{fd}"
                         if os.lstat(link).st_mode & stat.S_IWUSR and (key := libc.identity(link)) not in but:
-                            self._add(key, pid, fd, partial(libc.pidfd_getfd, pid, fd))
+                            self._add(key, pid, fd, _named_file(pid, fd), partial(libc.pidfd_getfd, pid, fd))
 
     def from_mount(self, files: Iterable[OpenFile]) -> None:
         """Begin a move of the frozen guest that has these ``files``. It may go home, where only inotify tells of its closes."""
         with self._lock:
             self._drop_pending()
-            for f in files:
-                is_new = f.flags & os.O_ACCMODE and not (f.is_kept or f.is_lent or f.generated)
-                if is_new and self._add(f.key, os.getpid(), f.fd, f.duplicate):
+            new = (f for f in files if f.flags & os.O_ACCMODE and not (f.is_kept or f.is_lent or f.generated))
+            for f, path in latency.apply(lambda f: _named_file(os.getpid(), f.fd), new):
+                if self._add(f.key, os.getpid(), f.fd, path, f.duplicate):
                     f.is_kept = True
                     self._leaving.append(f)
-            for key, fds in (self._kept | self._pending).items():
-                try:
-                    self._watches[key] = self._watch(fds[0])
-                except (OSError, RuntimeError):  # nothing would tell when to close them
+            if kept := self._kept | self._pending:
+                self._start_watcher()
+            for key, watch in latency.apply(lambda key: self._watch(kept[key][0]), kept):
+                if watch is None:  # nothing would tell when to close them
                     self._exposed.add(key)
                     self.release(key)
+                else:
+                    self._watches[key] = watch
 
-    def _add(self, key: Key, pid: int, fd: int, duplicate: Callable[[], int]) -> bool:
-        if (path := _named_file(pid, fd)) is None:
+    def _add(self, key: Key, pid: int, fd: int, path: str | None, duplicate: Callable[[], int]) -> bool:
+        if path is None:
             return False
         self._written[key] = path
         with contextlib.suppress(OSError):  # we are out of descriptors
@@ -82,14 +85,19 @@ class KeptWriters:
         self._exposed.add(key)
         return False
 
-    def _watch(self, fd: int) -> int:
+    def _start_watcher(self) -> None:
         if self._watcher is None:
-            with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError, RuntimeError), contextlib.ExitStack() as stack:
                 watcher = stack.enter_context(contextlib.closing(inotify.Watcher()))
                 threading.Thread(target=self._follow, args=(watcher,), name="kept writers", daemon=True).start()
                 self._watcher = watcher
                 stack.pop_all()
-        return self._watcher.add(f"/proc/self/fd/{fd}", inotify.IN_CLOSE_WRITE)
+
+    def _watch(self, fd: int) -> int | None:
+        try:
+            return None if self._watcher is None else self._watcher.add(f"/proc/self/fd/{fd}", inotify.IN_CLOSE_WRITE)
+        except OSError:
+            return None
 
     def _follow(self, watcher: inotify.Watcher) -> None:
         while True:

@@ -6,11 +6,11 @@ home, where it gets the original back (:mod:`mig.criu.unlinked`).
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
 from collections import Counter
 
+from mig.homefs import latency
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable, OpenFile
@@ -21,12 +21,14 @@ from mig.messages.file_server import Original
 
 def files(handles: HandleTable, hidden: Counter[Key]) -> dict[Key, OpenFile]:
     """Return the open unlinked files of one mount, each with its most permissive handle.  ``hidden`` counts the undo log's own links."""
-    found = {}
-    for f in sorted(handles.files.copy().values(), key=lambda f: f.flags & os.O_ACCMODE):
-        with contextlib.suppress(OSError):  # released meanwhile
-            if stat.S_ISREG((st := os.fstat(f.fd)).st_mode) and st.st_nlink <= hidden[f.key]:
-                found[f.key] = f
-    return found
+
+    def is_unlinked(f: OpenFile) -> bool:
+        try:
+            return stat.S_ISREG((st := os.fstat(f.fd)).st_mode) and st.st_nlink <= hidden[f.key]
+        except OSError:  # released meanwhile
+            return False
+
+    return {f.key: f for f in latency.where(is_unlinked, sorted(handles.files.copy().values(), key=lambda f: f.flags & os.O_ACCMODE))}
 
 
 def shared(handles: HandleTable, nodes: NodeTable, sharing: SharingTracker, hidden: Counter[Key]) -> list[Original]:

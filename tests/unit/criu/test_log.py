@@ -48,6 +48,8 @@ def test_no_error_no_quote() -> None:
         ("Error (criu/seize.c:1): SEIZE 4242: can't interrupt task: Operation not permitted", "debugger"),
         ("Error (criu/files-reg.c:1426): Can't stat path: Permission denied", "root_squash"),
         ("Error (criu/files-reg.c:1): Can't open file home/a on restore: Permission denied", "root_squash"),
+        ("Error (criu/files-reg.c:1): Can't open file home/a on restore: Too many open files", "too many files"),
+        ("Error (criu/pipes.c:416): OOM storing pipe", "1024 pipes"),
         ("Error (criu/new.c:1): Unheard of", "cannot be saved"),
     ],
 )
