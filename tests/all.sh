@@ -10,7 +10,10 @@ export MIG_TEST_HEAP="$(mktemp -d)"
 output=$(mktemp -d)
 # what takes longest comes first, and many small files at the end
 # no percentages: a run does not know how much the others leave to it
-tests="-o console_output_style=classic tests/faults tests/cluster tests/kernel tests/unit tests/test_linters.py"
+labs="tests/faults tests/cluster" cheap="tests/kernel tests/unit tests/test_linters.py"
+tests="-o console_output_style=classic $labs $cheap"
+# a deadline leaves out fewer tests if the cheap ones come first
+[ -z "$MIG_TEST_DEADLINE" ] || tests="-o console_output_style=classic $cheap $labs"
 others=
 for n in 2 3 4; do
     # a shell lets what runs in its background ignore SIGINT, and all below would inherit that

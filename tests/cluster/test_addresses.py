@@ -77,7 +77,7 @@ def test_a_guest_goes_on_when_its_host_and_its_home_get_another_address(own_lab:
     assert text.split() == ["away", "n2-moved", "n1-moved", "n2-moved", "onward", "home"]
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_guest_moves_on_as_soon_as_its_host_has_another_address(own_lab: OwnLab) -> None:
     """Its connections have resumed before omdiscd restarts, so its keeper has not polled the new address yet."""
     lab = own_lab()
@@ -115,7 +115,7 @@ def test_memory_that_is_on_its_way_arrives_from_another_address(own_lab: OwnLab)
         assert guest.end() == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_moves_between_machines_that_nobody_configured(own_lab: OwnLab) -> None:
     """Each has its default route, and the address that all have, on a card of its own; the card that they share is the second."""
     lab = own_lab()

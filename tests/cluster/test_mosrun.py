@@ -140,7 +140,7 @@ def test_balance_moves_to_where_it_runs_best_and_a_lock_holds(lab: Any) -> None:
     assert [r["locked"] for r in rows if r["pid"] == jobs[0]] == [True]
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_steps_move_before_they_are_old_enough_for_their_age_to_tell(own_lab: Any) -> None:
     """A step that reaches ``min_age_s`` has about 0.2 s of CPU time left."""
     lab = own_lab("--cpus", "0.5", "--set", "min_age_s=6", "--set", "move_cpu_s=0.1", nodes=2)

@@ -203,6 +203,7 @@ def test_a_worker_that_is_killed_with_unread_output_exits(lab: Any) -> None:
         assert s.ask("os.kill(child, signal.SIGTERM), os.waitpid(child, 0)[1]") == (None, signal.SIGTERM)
 
 
+@pytest.mark.long
 def test_an_ignored_signal_does_not_cut_a_write_short(lab: Any) -> None:
     """The kernel wakes a traced thread for it."""
     body = """

@@ -83,7 +83,7 @@ files.append(File('sealed', 5 << 20, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_GROW))
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_what_is_written_while_it_goes_ahead(lab: Any) -> None:
     """By a mapping, by write(2), by holes; private memory, which goes another way, tells what it has to be."""
     with servant(lab) as s:

@@ -63,7 +63,7 @@ def test_guests_leave_before_the_network_goes_but_not_when_only_omdiscd_restarts
     assert end["status"] == 7 << 8
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_guest_that_cannot_move_is_reported_at_home_with_the_reason(own_lab: Callable[..., LabUnderTest]) -> None:
     lab, machine = booted(own_lab)
     pid = guest(lab, [*PYTHON.split(), "-c", f"print('up', flush=True)\n{UNMOVABLE}"], lambda pid: lab.output("n2", pid))

@@ -75,7 +75,7 @@ open(sys.argv[1], "w").write("all" if ended else "a part")
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_part_of_its_input_is_not_taken_for_all_after_a_restart(lab: LabUnderTest) -> None:
     lab.admit_as_real(True)
     for name, feeds, waits in (("whole", "echo one", 600), ("cut", "echo one; sleep 1000", 3)):

@@ -88,6 +88,7 @@ def test_other_programs_use_all_cpus(own_lab: Labs, env: dict[str, str]) -> None
         assert (s.end(), s.last_words()) == (0, "")
 
 
+@pytest.mark.long
 def test_a_program_that_is_told_the_count_stays_on_those_cpus(own_lab: Labs) -> None:
     lab = pool(own_lab, "n1")
     lab.run("n1", f"install -m 711 {PROGRAM} {PROGRAM}.unreadable", check=True)
@@ -97,6 +98,7 @@ def test_a_program_that_is_told_the_count_stays_on_those_cpus(own_lab: Labs) -> 
         assert (r.stdout.split(), r.stderr) == (["12000000"] * 2, ""), command
 
 
+@pytest.mark.long
 def test_a_library_that_is_loaded_after_the_count_never_sees_further_cpus(own_lab: Labs) -> None:
     lab = pool(own_lab, "n1")
     script = f"import ctypes, os; os.cpu_count(); print({MASK}); ctypes.CDLL('{LIBRARY}'); print({MASK})"
@@ -149,6 +151,7 @@ def test_jemalloc_is_exempt_only_without_arenas_for_each_cpu(own_lab: Labs, opti
         assert s.ask(MASK) == mask
 
 
+@pytest.mark.long
 def test_the_balancer_spreads_jobs_that_crowd_the_lowest_cpus_of_a_host(own_lab: Labs) -> None:
     lab = pool(own_lab, "n1", settings=("auto=mosrun", "hand_hold_s=0"))
     lab.let_move(False)

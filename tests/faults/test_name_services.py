@@ -150,6 +150,7 @@ class LookingUp(Surviving):
         return self.lines() == [f"{n} u{2000 + n % 600}" for n in range(len(self.lines()))]
 
 
+@pytest.mark.long
 def test_a_job_that_keeps_looking_up_users_is_saved_and_restarts_without_a_warning(site: Site) -> None:
     lab = site.lab
     job = LookingUp(lab, "looks-up", "-q", "-A", "5s", "-N", "n2")

@@ -29,6 +29,7 @@ def kill_server(lab: LabUnderTest) -> None:
     lab.wait_for(lambda: all(h.kind != SERVER for h in helpers(lab)), "it is dead")
 
 
+@pytest.mark.long
 def test_a_job_that_waited_for_a_node_is_rolled_back_at_its_next_restart(pool: LabUnderTest) -> None:
     job = Script(pool, "waited", "step a; echo once >> log; step b; cp log result; : > done", "-N", "n2", setup="echo old > log")
     job.at("a")

@@ -27,6 +27,7 @@ print(*db.execute("select n from t").fetchone())' > result 2>&1; : > done
 """
 
 
+@pytest.mark.long
 def test_a_checkpoint_is_no_second_connection_after_a_boot(own_lab: Callable[..., LabUnderTest]) -> None:
     """On a node that admits root's guests, the opens of a checkpoint look like the guest's."""
     lab = own_lab("--set", "auto=none", nodes=2)

@@ -134,7 +134,7 @@ def test_a_boot_removes_a_directory_that_it_has_only_entered(own_lab: Callable[.
     assert job.result() == "given\n"
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_boot_keeps_what_another_has_written_through_a_mapping(own_lab: Callable[..., LabUnderTest]) -> None:
     """On a tmpfs, that changes no timestamp."""
     lab = own_lab("--set", "auto=none")
@@ -387,7 +387,7 @@ def test_a_guest_that_must_come_home_waits_for_the_dump_of_its_checkpoint(lab: L
     assert (states, event["outcome"], job.result()) == (["running"], "arrived", "one\n")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_jobs_that_were_saved_on_request_do_not_claim_each_others_temporary_files(own_lab: Callable[..., LabUnderTest]) -> None:
     """Home has not seen who made them.  The first job's copy of the other's file is too old, and the second's copies are too new."""
     lab = own_lab("--set", "auto=none")

@@ -41,7 +41,7 @@ def restless(lab: LabUnderTest, kinds: str, seed: int, start: str) -> Iterator[t
     assert (r.returncode, r.stderr) == (0, "")
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_renames_at_home_do_not_stall_a_move(lab: LabUnderTest) -> None:
     """The hold of the guest's input waits for the keeper to follow them. A timeout of that wait causes a warning."""
     with restless(lab, "directory", 204, "mosrun -q -A 1000") as (pid, begin):

@@ -88,6 +88,7 @@ def test_a_connection_while_the_keeper_is_stalled(lab: LabUnderTest) -> None:
         assert guest.answer() == 0
 
 
+@pytest.mark.long
 def test_a_request_that_goes_on_without_the_keeper_causes_a_warning(lab: LabUnderTest, faults: Faults) -> None:
     with servant(lab) as guest, servant(lab) as other, ThreadPoolExecutor(1) as background:
         d = prepare(lab, guest, other, _LISTEN, _CONNECT)

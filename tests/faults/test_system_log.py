@@ -51,6 +51,7 @@ class Service(Booted):
         return self.lines("printed")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", ["host", "cell"])
 def test_it_restarts_and_logs_on(own_lab: Callable[..., LabUnderTest], loss: str) -> None:
     service = Service(own_lab, f"exec mosrun -A 1h -N n2 {JOB}")

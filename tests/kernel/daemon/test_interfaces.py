@@ -60,7 +60,7 @@ def test_two_find_each_other_on_the_card_that_they_share(machines: Callable[[str
     assert not {"network", "id"} & set(doctor(a))
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_who_has_only_ipv6_meets_who_has_both(machines: Callable[[str], Machine]) -> None:
     a, b, c = machines("a"), machines("b"), machines("c")
     cable(a, "e0", b, "e0")
