@@ -21,7 +21,7 @@ test: ## the tests; PART=unit|kernel|cluster|faults, or ARGS= for pytest; PART=t
 	@sh tools/omdev/setup/bootstrap.sh test $(filter machines thorough,$(PART))
 	@$(if $(STALLS),PYTHONPATH="$(CURDIR)/tests/support/stalls") $(if $(filter-out thorough,$(PART))$(ARGS),$(PYTHON) -m pytest $(if $(filter thorough,$(PART)),-m thorough,$(if $(PART),tests/$(PART))) $(ARGS),tests/all.sh $(PYTHON) $(PART))
 
-soak: env ## the tests that take minutes: many moves, large simulations, hostile input; PART= and ARGS= as above
+soak: env ## the slowest tests: many moves, large simulations, hostile input; PART= and ARGS= as above
 	@sh tools/omdev/setup/bootstrap.sh test soak
 	@$(PYTHON) -m pytest -m long $(if $(PART),tests/$(PART)) $(ARGS)
 
